@@ -13,7 +13,7 @@ use api::random::random_u64;
 use api::units::Span;
 use coordinator_core::LeaderOptions;
 use gateway::GatewayOptions;
-use store::Store;
+use store::{SigningKeys, Store};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -51,8 +51,8 @@ const GC_WAIT: Duration = Duration::from_secs(10);
 pub struct CoordinatorOptions {
     /// The configuration.
     pub config: ClusterConfig,
-    /// The cluster token.
-    pub token: Secret,
+    /// At first only the cluster token. The coordinator keeps them current, also for its fronts and handlers.
+    pub keys: SigningKeys,
     /// Checks a job against the schema of its algorithm, which this crate does not know.
     pub validate: Validate,
     /// A listener that is already bound; absent: listen on the address in the configuration.
@@ -98,7 +98,7 @@ impl Coordinator {
         options: CoordinatorOptions,
         shutdown: CancellationToken,
     ) -> Result<(), CoordinatorError> {
-        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, handlers } =
+        let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
         // Both ports stay open while the disk is full.
@@ -109,11 +109,11 @@ impl Coordinator {
         };
         let start = |http: &mut Option<HttpFront>| {
             let listener = Some(listener()?);
-            let (config, token, validate) = (config.clone(), token.clone(), validate.clone());
+            let (config, keys, validate) = (config.clone(), keys.clone(), validate.clone());
             let (fronts, handlers) = (fronts.clone(), handlers.clone());
             let options = CoordinatorOptions {
                 config,
-                token,
+                keys,
                 validate,
                 listener,
                 is_active,
@@ -188,7 +188,8 @@ impl Coordinator {
             return Err("only a cluster with one coordinator can be filled".into());
         }
         let store = Store::open(&config.store, &config.store_uri()).map_err(|e| e.to_string())?;
-        let (raft, _) = start_raft(config, &Secret::new("unused")).map_err(|e| e.to_string())?;
+        let (raft, _) = start_raft(config, &SigningKeys::of_token(Secret::new("unused")))
+            .map_err(|e| e.to_string())?;
         let filled = fill_archive(&raft, store, lines).await;
         raft.stop().await;
         filled
@@ -204,7 +205,7 @@ impl Coordinator {
         term: u64,
         origin: &coordinator_core::restored::Restored,
     ) -> Result<(), CoordinatorError> {
-        let options = raft_options(config, &Secret::new("unused"))?;
+        let options = raft_options(config, &SigningKeys::of_token(Secret::new("unused")))?;
         crate::raft_node::restore(&options, records, term, origin).map_err(|error| {
             CoordinatorError::Raft { dir: options.dir, source: Box::new(error.into()) }
         })
@@ -215,9 +216,10 @@ impl Coordinator {
         options: CoordinatorOptions,
         http: &mut Option<HttpFront>,
     ) -> Result<CoordinatorHandle, CoordinatorError> {
-        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, handlers } =
+        let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
+        let token = keys.token();
         if token.reveal().is_empty() || api::protocol::connect::token_metadata(&token).is_none() {
             return Err(CoordinatorError::Token);
         }
@@ -230,7 +232,7 @@ impl Coordinator {
         let store = Store::open(&config.store, &uri).map_err(unusable)?;
         let queues = Queues::new(&config).map_err(unusable)?;
         let features = crate::features::options(&config, store.clone())?;
-        let (raft, raft_service) = start_raft(&config, &token)?;
+        let (raft, raft_service) = start_raft(&config, &keys)?;
         let folder = config.cluster.dir.join("raft").join(config.coordinator.node.to_string());
         let index = Index::open(&folder, &config.cluster.id)
             .map_err(|error| CoordinatorError::Serve(error.to_string()))?;
@@ -270,7 +272,7 @@ impl Coordinator {
             features,
             leaderships: leaderships_sender,
         };
-        let peers = Peers::new(&config, &token, raft.clone()).ok_or(CoordinatorError::Token)?;
+        let peers = Peers::new(&config, raft.clone());
         let routed = fronts.routed.clone();
         let http = match http.take() {
             Some(http) => {
@@ -281,7 +283,7 @@ impl Coordinator {
                 let front = GatewayOptions {
                     listen: config.http.listen,
                     tls: config.tls.clone(),
-                    token: token.clone(),
+                    keys: keys.clone(),
                     section: config.http.clone(),
                     serve: config.serve.clone(),
                     fronts,
@@ -315,7 +317,7 @@ impl Coordinator {
             for_keys: (http.gate.clone(), Arc::clone(&http.routes)),
             fronts: routed.layer(axum::Extension(http.gate.clone())),
             cluster_id: config.cluster.id.clone(),
-            token: TokenCheck::new(token),
+            token: TokenCheck::new(keys),
             index,
             validate,
             leaderships: leaderships.clone(),
@@ -522,15 +524,18 @@ fn bind(
 
 fn start_raft(
     config: &ClusterConfig,
-    token: &Secret,
+    keys: &SigningKeys,
 ) -> Result<(RaftHandle, RaftService), CoordinatorError> {
-    let options = raft_options(config, token)?;
+    let options = raft_options(config, keys)?;
     let dir = options.dir.clone();
     RaftNode::start(options)
         .map_err(|error| CoordinatorError::Raft { dir, source: Box::new(error) })
 }
 
-fn raft_options(config: &ClusterConfig, token: &Secret) -> Result<RaftOptions, CoordinatorError> {
+fn raft_options(
+    config: &ClusterConfig,
+    keys: &SigningKeys,
+) -> Result<RaftOptions, CoordinatorError> {
     let section = &config.coordinator;
     Ok(RaftOptions {
         section: section.clone(),
@@ -538,7 +543,7 @@ fn raft_options(config: &ClusterConfig, token: &Secret) -> Result<RaftOptions, C
         cluster_id: config.cluster.id.clone(),
         seed: random_u64()?,
         tls: config.tls.clone(),
-        token: token.clone(),
+        keys: keys.clone(),
     })
 }
 

@@ -70,7 +70,7 @@ impl HttpFront {
         options.fronts.queues = queues.routes(newest.clone()).merge(features.routes());
         let fronts = &mut options.fronts;
         let gate =
-            Gate::new(options.token.clone(), fronts.audit.clone(), guard::Newest(newest.clone()));
+            Gate::new(options.keys.clone(), fronts.audit.clone(), guard::Newest(newest.clone()));
         for router in [fronts.aws.as_mut(), fronts.apps.as_mut(), Some(&mut fronts.routed)]
             .into_iter()
             .flatten()

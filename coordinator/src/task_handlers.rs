@@ -9,7 +9,6 @@ pub mod window;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::Secret;
 use api::config::{ClusterConfig, StoreSection};
 use api::protocol::offload::{Offload, Outcome, TaskError};
 use api::units::ByteSize;
@@ -20,7 +19,7 @@ use coordinator_core::kinds::trigger::{DELIVER, LOOK};
 use coordinator_core::kinds::tuning::{PROPOSE, Question};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use serde_json::Value;
-use store::StoreError;
+use store::{SigningKeys, StoreError};
 
 type Handler =
     Arc<dyn Fn(Value) -> LocalBoxFuture<'static, Result<Value, TaskError>> + Send + Sync>;
@@ -47,7 +46,7 @@ pub(crate) struct Heavy {
 
 impl TaskHandlers {
     /// The handlers of this crate.
-    pub fn new(config: &ClusterConfig, token: &Secret, spawn: Spawn) -> Self {
+    pub fn new(config: &ClusterConfig, keys: &SigningKeys, spawn: Spawn) -> Self {
         let store = StoreSection { uri: config.store_uri(), ..config.store.clone() };
         let heavy = Heavy {
             spawn,
@@ -56,7 +55,7 @@ impl TaskHandlers {
             is_http_local: config.http.listen.ip().is_loopback(),
         };
         let mut handlers = Self { heavy: Some(heavy), ..Self::default() };
-        pipeline::add(&mut handlers, &store, token);
+        pipeline::add(&mut handlers, &store, keys);
         handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
             Ok(sampler::propose(&search, count as usize))
         });
@@ -70,8 +69,8 @@ impl TaskHandlers {
         handlers.add(&SET_ASIDE, &store, async |store: StoreSection, left| {
             leftovers::set_aside(&store, left).await.map_err(TaskError::lasting)
         });
-        handlers.add(&DELIVER, token, async |token: Secret, delivery| {
-            webhook::deliver(&token, delivery).await.map_err(TaskError::lasting)
+        handlers.add(&DELIVER, keys, async |keys: SigningKeys, delivery| {
+            webhook::deliver(&keys, delivery).await.map_err(TaskError::lasting)
         });
         handlers
     }

@@ -6,16 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::Secret;
 use api::audit::{Sink, Who};
-use api::caller::{Caller, Proof};
+use api::caller::{Caller, Front, Proof};
 use api::lock;
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
 use coordinator_core::kinds::team::{self, Key};
 use coordinator_core::rights::{Rights, project_of, project_of_address, project_of_workload};
 use coordinator_core::{Millis, Records};
-use store::Credential;
+use store::SigningKeys;
 use tokio::time::sleep;
 
 use crate::pass::Pass;
@@ -40,6 +39,8 @@ pub trait Source: Send + Sync {
     fn has_caught_up(&self) -> bool;
     /// Whether they are current now.
     fn is_leader(&self) -> bool;
+    /// Whether it has heard from no leader for longer than `coordinator.cut_off_after`.
+    fn is_cut_off(&self) -> bool;
 }
 
 /// The rights of a caller at one index of the log.
@@ -56,7 +57,7 @@ struct Known {
 }
 
 struct Shared {
-    token: Secret,
+    keys: SigningKeys,
     audit: Sink,
     source: Box<dyn Source>,
     begun: Instant,
@@ -90,10 +91,10 @@ pub(crate) fn project_of_target(records: &Records, target: &str) -> Option<Strin
 }
 
 impl Gate {
-    /// `token`: that of the cluster.
-    pub fn new(token: Secret, audit: Sink, source: impl Source + 'static) -> Self {
+    /// `keys`: those of the cluster.
+    pub fn new(keys: SigningKeys, audit: Sink, source: impl Source + 'static) -> Self {
         let shared = Shared {
-            token,
+            keys,
             audit,
             source: Box::new(source),
             begun: Instant::now(),
@@ -116,7 +117,7 @@ impl Gate {
 
     /// Who shows this text. `None`: it is no key of this cluster, and not the credentials of a job.
     pub fn identify(&self, text: &str) -> Option<Caller> {
-        Credential::verify(&self.0.token, text).map(|credential| credential.caller())
+        self.0.keys.verify(text).map(|credential| credential.caller())
     }
 
     /// This coordinator's records.
@@ -145,6 +146,18 @@ impl Gate {
         }
         let granted = self.patiently(|| self.granted(&caller)).await;
         let granted = granted.map_err(|refused| self.noted(&caller, what, "", refused))?;
+        // A key may have been revoked meanwhile. Running jobs need no leader, and monitoring must be able to see its loss.
+        let is_revocable = !matches!(caller.proof, Proof::Token | Proof::Job(_));
+        if is_revocable
+            && granted.rights.are_roles_on
+            && caller.front != Front::Metrics
+            && self.0.source.is_cut_off()
+        {
+            return Err(Refused::unavailable(
+                "this coordinator has had no leader for longer than coordinator.cut_off_after, so it cannot know \
+                 whether a key was revoked: use another coordinator, or start those that are down",
+            ));
+        }
         if let (Some(rate), Proof::Key(key)) = (granted.rights.rate, &caller.proof) {
             let is_within = lock(&self.0.rates).take(key, rate, self.0.begun.elapsed());
             if !is_within {

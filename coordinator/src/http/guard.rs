@@ -36,6 +36,10 @@ impl Source for Newest {
     fn is_leader(&self) -> bool {
         self.0.borrow().status().is_leader
     }
+
+    fn is_cut_off(&self) -> bool {
+        self.0.borrow().is_cut_off()
+    }
 }
 
 /// The refusal of a request, if there is one.

@@ -66,7 +66,7 @@ mod tests {
             cluster_id: "test".into(),
             seed: 7,
             tls: TlsSection::default(),
-            token: Secret::new("token"),
+            keys: store::SigningKeys::of_token(Secret::new("token")),
         };
         let (raft, _service) = RaftNode::start(options).expect("starts");
         raft.watch_status().wait_for(|status| status.is_leader).await.expect("leads");

@@ -111,12 +111,14 @@ pub(super) struct Driver {
     /// The calls of `confirm` that raft-rs knows, and those that it has confirmed.
     asked: u64,
     confirmed: u64,
+    /// The version of the record from which the keys were last loaded.
+    keys_version: u64,
 }
 
 impl Driver {
     pub(super) fn new(parts: DriverParts) -> Self {
         let applied = parts.raw.store().snapshot_position();
-        Self {
+        let mut driver = Self {
             parts,
             applied,
             pending: BTreeMap::new(),
@@ -127,7 +129,25 @@ impl Driver {
             has_regrouped: false,
             asked: 0,
             confirmed: 0,
+            keys_version: 0,
+        };
+        driver.load_keys();
+        driver
+    }
+
+    /// Returns whether the record of the keys has changed.
+    fn load_keys(&mut self) -> bool {
+        let shared = &self.parts.shared;
+        let records = shared.records.read().unwrap_or_else(PoisonError::into_inner);
+        let stored = super::stored_keys(&records).filter(|it| it.version != self.keys_version);
+        let Some(stored) = stored else { return false };
+        self.keys_version = stored.version;
+        let is_open = shared.keys.load(&stored.json);
+        shared.are_keys_locked.store(!is_open, Ordering::SeqCst);
+        if !is_open {
+            tracing::error!("{}", super::KEYS_LOCKED);
         }
+        true
     }
 
     /// Runs until it is asked to stop.
@@ -213,6 +233,13 @@ impl Driver {
     fn step(&mut self, identity: u64, message: Message) -> Result<(), Fatal> {
         if !self.know_peer(message.from, identity)? {
             return Ok(());
+        }
+        // Only a leader sends the first and gets the second. One without a majority soon steps down.
+        if matches!(
+            message.get_msg_type(),
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
+        ) {
+            *lock(&self.parts.shared.led) = Instant::now();
         }
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => self.check_log(&message)?,
@@ -336,6 +363,8 @@ impl Driver {
         }
         // raft-rs did not use the snapshot.
         self.received = None;
+        // With a snapshot, the next start has the keys before it answers anybody.
+        self.needs_snapshot |= self.load_keys();
         self.compact()?;
         self.publish();
         Ok(())

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::config::Member;
 use api::lock;
@@ -18,6 +18,7 @@ use coordinator_core::records::Archive;
 use coordinator_core::transaction::TRANSACTION_BYTES_MAX;
 use coordinator_core::{Outcome, Records, Transaction};
 use raft::eraftpb::Message;
+use store::SigningKeys;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
 use super::journal::{Journal, Written};
@@ -159,6 +160,14 @@ pub(super) struct Shared {
     pub(super) applied: watch::Sender<u64>,
     /// See [`RaftHandle::watch_members`].
     pub(super) members: watch::Sender<Members>,
+    /// See [`RaftHandle::keys`].
+    pub(super) keys: SigningKeys,
+    /// See [`RaftHandle::are_keys_locked`].
+    pub(super) are_keys_locked: AtomicBool,
+    /// When it last was or heard a leader, or else started.
+    pub(super) led: Mutex<Instant>,
+    /// See [`RaftHandle::is_cut_off`].
+    pub(super) cut_off_after: Duration,
     /// The members in cluster.toml.
     pub(super) configured: Vec<Member>,
     /// The addresses that peers have named as their own.
@@ -336,6 +345,23 @@ impl RaftHandle {
     pub(crate) fn hand_over(&self, successor: NodeId) {
         self.shared.successor.store(successor.0, Ordering::SeqCst);
         self.shared.wake();
+    }
+
+    /// The tokens and signing keys. They are at least as current as [`RaftHandle::status`].
+    pub(crate) fn keys(&self) -> &SigningKeys {
+        &self.shared.keys
+    }
+
+    /// Whether the records have keys that the token of this node does not open.
+    pub(crate) fn are_keys_locked(&self) -> bool {
+        self.shared.are_keys_locked.load(Ordering::SeqCst)
+    }
+
+    /// Whether it has had no leader for longer than `coordinator.cut_off_after`.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let limit = self.shared.cut_off_after;
+        let is_late = !limit.is_zero() && lock(&self.shared.led).elapsed() > limit;
+        is_late && self.status().voters != 1
     }
 
     /// The coordinators, as far as this node knows.

@@ -122,6 +122,10 @@ fn share(
     let shared = Shared {
         members: watch::Sender::new(group::view(&records, store, &configured)),
         configured,
+        keys: options.keys.clone(),
+        are_keys_locked: AtomicBool::new(false),
+        led: Mutex::new(std::time::Instant::now()),
+        cut_off_after: options.section.cut_off_after.0,
         announced: Mutex::default(),
         asked: AtomicU64::new(0),
         confirmed: watch::Sender::new(0),

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use api::Secret;
 use api::config::{CoordinatorSection, TlsSection};
+use store::SigningKeys;
 
 /// Largest election timeout in heartbeats. It keeps calculations with it far from an overflow.
 const ELECTION_TICKS_MAX: u128 = 1 << 20;
@@ -21,8 +21,8 @@ pub struct RaftOptions {
     pub seed: u64,
     /// Certificates for connections to the other nodes.
     pub tls: TlsSection,
-    /// The cluster token, which all nodes must show.
-    pub token: Secret,
+    /// All nodes must show one of its tokens. The node keeps it as current as the records.
+    pub keys: SigningKeys,
 }
 
 impl RaftOptions {

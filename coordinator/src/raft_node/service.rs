@@ -82,7 +82,7 @@ impl RaftService {
             shared,
             node: options.section.node,
             cluster_id: options.cluster_id.as_str().into(),
-            token: TokenCheck::new(options.token.clone()),
+            token: TokenCheck::new(options.keys.clone()),
         }
     }
 
@@ -188,9 +188,12 @@ impl Raft for RaftService {
         request: Request<Streaming<RaftFrame>>,
     ) -> Result<Response<RaftAck>, Status> {
         let shown = request.metadata().get(TOKEN_KEY).ok_or_else(|| refused("no cluster token"))?;
-        if !self.token.accepts(shown.as_bytes()) {
-            return Err(refused("wrong cluster token"));
-        }
+        let shown = shown.as_bytes().to_vec();
+        let check_token = || match self.token.accepts(&shown) {
+            true => Ok(()),
+            false => Err(refused("wrong cluster token")),
+        };
+        check_token()?;
         let identity = request.metadata().get(FOLDER_KEY).and_then(|value| value.to_str().ok());
         let identity: u64 = identity
             .and_then(|text| text.parse().ok())
@@ -207,6 +210,8 @@ impl Raft for RaftService {
                 _ = self.shared.stopped() => return Err(stopped()),
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
+            // It can be retired while the stream is open.
+            check_token()?;
             self.check_envelope(&frame, identity, &sender)?;
             // It only asks whether its sender was removed.
             if frame.message.is_empty() {

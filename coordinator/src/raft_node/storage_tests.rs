@@ -20,7 +20,7 @@ fn options(dir: &Path) -> RaftOptions {
         cluster_id: "test".into(),
         seed: 1,
         tls: TlsSection::default(),
-        token: Secret::new("token"),
+        keys: store::SigningKeys::of_token(Secret::new("token")),
     }
 }
 

@@ -87,13 +87,15 @@ impl Peer {
         let mut pause = RETRY_MIN;
         // The same failure is logged only once, because a peer may be down for days.
         let mut last_failure = String::new();
+        let mut refusals = 0;
         loop {
             self.outbox.filled().await;
             let started = Instant::now();
-            let status = match self.stream().await {
+            let status = match self.stream(refusals).await {
                 Ok(()) => Status::unavailable("the peer ended the stream"),
                 Err(status) => status,
             };
+            refusals = if status.code() == Code::Unauthenticated { refusals + 1 } else { 0 };
             if status.code() == Code::DataLoss {
                 self.outbox.refuse_folder(status.message().to_owned());
             }
@@ -116,7 +118,7 @@ impl Peer {
     }
 
     /// Sends messages until the connection fails. The result is `Ok` only if the peer closes the stream.
-    async fn stream(&self) -> Result<(), Status> {
+    async fn stream(&self, refusals: usize) -> Result<(), Status> {
         let Own { options, shared, identity } = &*self.own;
         // The address, its name and the certificates may all have changed since the last attempt.
         let address = shared.address(self.to);
@@ -125,7 +127,10 @@ impl Peer {
             endpoint(&address, &options.tls).map_err(|e| Status::from_error(e.into()))?;
         let channel = endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
         let mut client = RaftClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
-        let token = token_metadata(&options.token)
+        // A peer that was down during a renewal knows only a former token, and learns the new one from this stream.
+        let tokens = options.keys.tokens();
+        let token = (tokens.iter().cycle().nth(refusals % tokens.len().max(1)))
+            .and_then(token_metadata)
             .ok_or_else(|| Status::internal("the cluster token cannot be sent"))?;
         let mut request = Request::new(self.frames());
         request.metadata_mut().insert(TOKEN_KEY, token);

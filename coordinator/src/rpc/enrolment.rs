@@ -9,11 +9,11 @@ use api::caller::{Caller, Front};
 use api::config::ClusterConfig;
 use api::pb;
 use api::protocol::invitation::{EXPIRY, WorkerSettings};
-use store::open_secret;
+use store::{SigningKeys, open_secret};
 use tonic::{Request, Response, Status};
 
 pub(crate) struct EnrolmentService {
-    pub(crate) token: Secret,
+    pub(crate) keys: SigningKeys,
     pub(crate) config: ClusterConfig,
     pub(crate) audit: Sink,
 }
@@ -24,7 +24,8 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinReply>, Status> {
-        let expires = open_secret(&self.token, EXPIRY, &request.get_ref().pass);
+        let pass = &request.get_ref().pass;
+        let expires = self.keys.tokens().iter().find_map(|token| open_secret(token, EXPIRY, pass));
         let expires = expires.and_then(|text| text.reveal().parse::<u128>().ok());
         let now = u128::from(api::now_ms());
         let refuse = |what: &str| {
@@ -48,7 +49,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
             true => Some([read(&tls.ca)?, read(&tls.certificate)?, read(&tls.key)?]),
             false => None,
         };
-        let json = serde_json::to_vec(&WorkerSettings { token: self.token.clone(), tls, config });
+        let json = serde_json::to_vec(&WorkerSettings { token: self.keys.token(), tls, config });
         let json = json.map_err(|error| Status::internal(error.to_string()))?;
         let host = Caller::default().at(Front::Cluster, gate::address(request.extensions()));
         self.audit.changed(&host, "join", "token");

@@ -91,11 +91,11 @@ impl Entrance {
             return Ok(Caller { user: named.user.chars().take(USER_CHARS_MAX).collect(), ..named });
         }
         let text = shown.to_str().unwrap_or_default();
-        match Credential::verify(&self.token.secret(), text).map(|it| it.caller()) {
+        match self.token.keys.verify(text).map(|it| it.caller()) {
             Some(own) if named.project.is_empty() => Ok(own),
             Some(own) => Ok(Caller { project: named.project, ..own }),
             None if Credential::parse(text).is_some() => Err(Status::unauthenticated(
-                "the key is damaged or belongs to another cluster: `cluster login` takes another one",
+                "the key is damaged, retired or belongs to another cluster: `cluster login` takes another one",
             )),
             None => Err(token::refused("wrong cluster token")),
         }
@@ -230,7 +230,7 @@ impl Entrance {
         // Viewers can copy the result, so a worker opens it only for this project (`worker/src/tenant.rs`).
         let bound = Secret::new(format!("\0{project}\0{}", value.reveal()));
         let value = if name.starts_with("webhook ") { value } else { &bound };
-        seal_secret(&self.token.secret(), name, value).ok_or_else(long)
+        seal_secret(&self.token.keys.current(), name, value).ok_or_else(long)
     }
 
     /// Checks the answer to a change, and adds the secret if it is a new key. A repeated request id is answered with the record
@@ -257,8 +257,7 @@ impl Entrance {
             return Ok(json);
         }
         let mut answer: serde_json::Value = serde_json::from_slice(&json).map_err(internal)?;
-        let key =
-            answer["record"]["id"].as_str().and_then(|id| Credential::of(&self.token.secret(), id));
+        let key = answer["record"]["id"].as_str().and_then(|id| self.token.keys.credential(id));
         let key = key.ok_or_else(|| Status::internal("the new key has no id"))?;
         answer["secret"] = key.text().reveal().into();
         Ok(answer.to_string().into_bytes())

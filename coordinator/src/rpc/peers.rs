@@ -9,10 +9,10 @@ use api::lock;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::command::REPLY_BYTES_MAX;
 use api::protocol::connect::{Link, NO_MAJORITY_KEY, TOKEN_KEY, token_metadata};
-use api::{Address, NodeId, Secret, pb};
+use api::{Address, NodeId, pb};
 use coordinator_core::members::Seat;
 use futures::future::join_all;
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -31,17 +31,15 @@ pub(crate) struct Peers {
     pub(crate) node: NodeId,
     pub(crate) cluster_id: String,
     pub(crate) tls: TlsSection,
-    token: MetadataValue<Ascii>,
     pub(crate) raft: RaftHandle,
     links: Mutex<HashMap<Address, Link>>,
 }
 
 impl Peers {
-    /// Opens no connection yet. `None` if the token is not printable ASCII.
-    pub(crate) fn new(config: &ClusterConfig, token: &Secret, raft: RaftHandle) -> Option<Self> {
+    /// Opens no connection yet.
+    pub(crate) fn new(config: &ClusterConfig, raft: RaftHandle) -> Self {
         let (node, cluster_id) = (config.coordinator.node, config.cluster.id.clone());
-        let (tls, token) = (config.tls.clone(), token_metadata(token)?);
-        Some(Self { node, cluster_id, tls, token, raft, links: Mutex::default() })
+        Self { node, cluster_id, tls: config.tls.clone(), raft, links: Mutex::default() }
     }
 
     /// The address of the leader, if it is known and another coordinator.
@@ -77,7 +75,9 @@ impl Peers {
     pub(crate) fn forwarded<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(FORWARD_WAIT);
-        request.metadata_mut().insert(TOKEN_KEY, self.token.clone());
+        if let Some(token) = token_metadata(&self.raft.keys().token()) {
+            request.metadata_mut().insert(TOKEN_KEY, token);
+        }
         request.metadata_mut().insert(FORWARDED_KEY, MetadataValue::from_static("1"));
         request
     }

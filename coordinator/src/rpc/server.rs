@@ -131,8 +131,8 @@ impl Services {
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(REPLY_BYTES_MAX);
-        let (token, audit) = (self.token.secret(), self.audit.clone());
-        let enrolment = EnrolmentService { token, config: config.clone(), audit };
+        let (keys, audit) = (self.token.keys.clone(), self.audit.clone());
+        let enrolment = EnrolmentService { keys, config: config.clone(), audit };
         // Raft checks the token itself, and enrolment an invitation.
         let routes = Routes::new(self.raft.into_server())
             .add_service(InterceptedService::new(cluster, entrance))

@@ -1,32 +1,25 @@
 //! Checks the cluster token of callers. It is compared in constant time and never part of a message.
 
-use std::hint::black_box;
-use std::sync::Arc;
-
-use api::Secret;
 use api::protocol::connect::TOKEN_KEY;
+use store::SigningKeys;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 /// Refuses every call without the cluster token.
 #[derive(Clone)]
 pub(crate) struct TokenCheck {
-    token: Arc<Secret>,
+    pub(crate) keys: SigningKeys,
 }
 
 impl TokenCheck {
-    /// Accepts only `token`.
-    pub(crate) fn new(token: Secret) -> Self {
-        Self { token: Arc::new(token) }
-    }
-
-    pub(crate) fn secret(&self) -> Secret {
-        Secret::clone(&self.token)
+    /// Accepts the tokens that are not retired.
+    pub(crate) fn new(keys: SigningKeys) -> Self {
+        Self { keys }
     }
 
     /// Whether `shown` is the cluster token.
     pub(crate) fn accepts(&self, shown: &[u8]) -> bool {
-        equal_in_constant_time(self.token.reveal().as_bytes(), shown)
+        self.keys.is_token(shown)
     }
 }
 
@@ -55,22 +48,13 @@ pub(crate) fn uncertified() -> Status {
     )
 }
 
-/// The time does not depend on the position of the first difference.
-fn equal_in_constant_time(expected: &[u8], shown: &[u8]) -> bool {
-    if expected.len() != shown.len() {
-        return false;
-    }
-    let difference = expected.iter().zip(shown).fold(0_u8, |sum, (a, b)| black_box(sum | (a ^ b)));
-    difference == 0
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_the_exact_token_passes_and_no_refusal_shows_it() {
-        let mut check = TokenCheck::new(Secret::new("correct-horse"));
+        let mut check = TokenCheck::new(SigningKeys::of_token(api::Secret::new("correct-horse")));
         for (shown, passes) in [
             ("correct-horse", true),
             ("correct-hors", false),

@@ -30,7 +30,7 @@ use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use store::buckets::{folder_of, path_of, split};
 use store::{
-    Bucket, Buckets, Store, StoreError, derive_secret, digest_content, open_secret, reach,
+    Bucket, Buckets, SigningKeys, Store, StoreError, derive_secret, digest_content, reach,
 };
 
 use self::code::{Chosen, Code};
@@ -42,8 +42,8 @@ const AT_ONCE: usize = 16;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Adds the handlers that runs of pipelines need.
-pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection, token: &Secret) {
-    handlers.add(&LOOK_UP, &(section.clone(), token.clone()), look_up);
+pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection, keys: &SigningKeys) {
+    handlers.add(&LOOK_UP, &(section.clone(), keys.clone()), look_up);
     handlers.add(&KEEP, section, async |section, keep| {
         Ok(Content::open(section)?.keep(keep).await.err())
     });
@@ -53,7 +53,7 @@ pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection, token: &S
 }
 
 async fn look_up(
-    (section, token): (StoreSection, Secret),
+    (section, keys): (StoreSection, SigningKeys),
     lookup: Lookup,
 ) -> Result<Vec<Found>, TaskError> {
     let mut content = Content::open(section)?;
@@ -62,7 +62,7 @@ async fn look_up(
         reach::of(tenant, store, store.strip_prefix("file://").map(PathBuf::from).as_slice())
     }));
     content.allow_outputs(&lookup.pipeline, &lookup.run);
-    Ok(content.look_up(lookup, &token).await)
+    Ok(content.look_up(lookup, &keys).await)
 }
 
 /// The store, and what one task has read of it.
@@ -97,7 +97,7 @@ impl Content {
     }
 
     /// Looks up the steps that are ready, then those that their hits have made ready, and so on.
-    async fn look_up(&self, mut lookup: Lookup, token: &Secret) -> Vec<Found> {
+    async fn look_up(&self, mut lookup: Lookup, keys: &SigningKeys) -> Vec<Found> {
         let (mut left, mut all) = (std::mem::take(&mut lookup.steps), Vec::new());
         let mut allowed = BTreeSet::new();
         loop {
@@ -112,7 +112,7 @@ impl Content {
             if ready.is_empty() {
                 return all;
             }
-            let found = stream::iter(&ready).map(|step| self.find(step, &lookup, token));
+            let found = stream::iter(&ready).map(|step| self.find(step, &lookup, keys));
             for found in found.buffered(AT_ONCE).collect::<Vec<_>>().await {
                 if let Ok(CacheEntry { properties, record, run, .. }) = &found.entry {
                     let (state, properties) = (StepState::Cached, properties.clone());
@@ -126,8 +126,8 @@ impl Content {
         }
     }
 
-    async fn find(&self, step: &Candidate, lookup: &Lookup, token: &Secret) -> Found {
-        let (inputs, entry) = match self.inputs(step, lookup, token).await {
+    async fn find(&self, step: &Candidate, lookup: &Lookup, keys: &SigningKeys) -> Found {
+        let (inputs, entry) = match self.inputs(step, lookup, keys).await {
             Ok((inputs, chosen)) => {
                 let entry = self.result(step, &inputs, &chosen, lookup).await;
                 (Some(inputs), entry)
@@ -142,7 +142,7 @@ impl Content {
         &self,
         step: &Candidate,
         lookup: &Lookup,
-        token: &Secret,
+        keys: &SigningKeys,
     ) -> Result<(Inputs, Chosen), String> {
         let mut files = BTreeMap::new();
         let action = loop {
@@ -175,11 +175,11 @@ impl Content {
             parts.inputs.code = digest(&json!(files));
         }
         let Parts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
-        // Without the token, the digest of a secret lets nobody test a guess.
+        // Without the first key, the digest of a secret lets nobody test a guess. Another key would empty the cache.
         let secret = |(name, sealed): &(String, String)| {
-            let value = open_secret(token, name, sealed);
+            let value = keys.open(name, sealed);
             let value = value.as_ref().map_or(sealed.as_str(), Secret::reveal);
-            derive_secret(token, &format!("cache {name} {value}")).reveal().to_owned()
+            derive_secret(&keys.at(0), &format!("cache {name} {value}")).reveal().to_owned()
         };
         let secrets = Vec::from_iter(secrets.iter().map(secret));
         let shell = uses_shell

@@ -11,7 +11,7 @@ use coordinator_core::kinds::trigger::Delivery;
 use hmac::{Hmac, KeyInit, Mac};
 use reqwest::{Client, Url, redirect};
 use sha2::Sha256;
-use store::open_secret;
+use store::SigningKeys;
 
 /// For the whole attempt.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -39,10 +39,10 @@ fn signature(secret: &Secret, id: &str, seconds: u64, body: &str) -> Result<Stri
 
 /// The handler of [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Its error has neither the address nor the answer's body.
 pub(super) async fn deliver(
-    token: &Secret,
+    keys: &SigningKeys,
     Delivery { url, secret, id, body, rules }: Delivery,
 ) -> Result<(), String> {
-    let secret = open_secret(token, &format!("webhook {url}"), &secret).ok_or(
+    let secret = keys.open(&format!("webhook {url}"), &secret).ok_or(
         "its secret was encrypted for another address or token: give it again with --update",
     )?;
     let url = Url::parse(&url).map_err(|error| format!("its address is wrong: {error}"))?;

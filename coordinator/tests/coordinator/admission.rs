@@ -53,7 +53,7 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
     config.coordinator.members[0].address = address.into();
     let options = coordinator::CoordinatorOptions {
         config,
-        token: Secret::new(TOKEN),
+        keys: store::SigningKeys::of_token(Secret::new(TOKEN)),
         validate: std::sync::Arc::new(|_| Ok(())),
         listener: None,
         is_active: true,

@@ -1,7 +1,7 @@
 //! What SageMaker's API and the handlers of tasks need to know.
 
 use sagemaker::ApiOptions;
-use store::Buckets;
+use store::{Buckets, SigningKeys};
 use worker::offload::Host;
 
 use crate::commands::import::published::for_sagemaker;
@@ -11,7 +11,7 @@ pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOpt
     ApiOptions {
         coordinators,
         tls,
-        token,
+        keys: SigningKeys::of_token(token),
         buckets: Buckets::of(&store),
         store,
         staging,

@@ -268,15 +268,16 @@ impl Embedded {
             if config.http.apps_port > 0 {
                 config.http.apps_port = config.http.apps_port.saturating_add(index as u16);
             }
+            let keys = store::SigningKeys::of_token(token.clone());
             let (fronts, handlers) = match is_reader {
                 true => Default::default(),
-                false => fronts::start(&config, &self.access.coordinators, &token)?,
+                false => fronts::start(&config, &self.access.coordinators, &keys)?,
             };
             let options = CoordinatorOptions {
                 fronts,
                 handlers,
                 config,
-                token: token.clone(),
+                keys,
                 validate: Arc::new(validate_job),
                 listener: Some(listener),
                 is_active: !is_reader,

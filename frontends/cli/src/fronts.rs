@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use api::Address;
 use api::config::{ClusterConfig, StoreSection};
-use api::{Address, Secret};
 use client::ClusterClient;
 use console::{Apps, ConsoleOptions};
 use coordinator::task_handlers::{Spawn, TaskHandlers};
 use gateway::Fronts;
 use mlflow::MlflowOptions;
 use sagemaker::ApiOptions;
-use store::Store;
+use store::{SigningKeys, Store};
 use worker::offload::Host;
 
 use crate::error::{Context, Result};
@@ -21,20 +21,23 @@ use crate::{api_options, task_handlers};
 pub fn start(
     config: &ClusterConfig,
     coordinators: &[Address],
-    token: &Secret,
+    keys: &SigningKeys,
 ) -> Result<(Fronts, TaskHandlers)> {
     let section = StoreSection { uri: config.store_uri(), ..config.store.clone() };
     let uri = &section.uri;
-    let host = Host::new(config, &config.cluster.dir, own_program()?, token.clone());
+    let host = Host::new(config, &config.cluster.dir, own_program()?, keys.token());
     let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
     let options = ApiOptions {
+        keys: keys.clone(),
         instance_types: config.instance_types.clone(),
         ..api_options::of(host.clone())
     };
     // It connects later: the coordinator of this process has not started yet.
-    let client = ClusterClient::new(coordinators, &config.tls, token)?;
-    let spawn: Spawn = Arc::new(move |task| Box::pin(host.clone().run(task)));
-    let mut handlers = TaskHandlers::new(config, token, spawn);
+    let client = ClusterClient::with_keys(coordinators, &config.tls, keys)?;
+    let live = keys.clone();
+    let spawn: Spawn =
+        Arc::new(move |task| Box::pin(Host { token: live.token(), ..host.clone() }.run(task)));
+    let mut handlers = TaskHandlers::new(config, keys, spawn);
     task_handlers::add_light(&mut handlers, &options, &client);
     let reports = Some(task_handlers::metrics::store_reports(client.clone()));
     let store = Store::open(&section, uri).or_usage("cannot open the store")?;
@@ -43,7 +46,7 @@ pub fn start(
     let mlflow = mlflow::router(MlflowOptions {
         client: client.clone(),
         store: store.clone(),
-        token: token.clone(),
+        keys: keys.clone(),
     });
     let apps_url = config.http.apps_url.trim_end_matches('/');
     let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
@@ -60,7 +63,7 @@ pub fn start(
         store,
         section,
         objects,
-        token: token.clone(),
+        keys: keys.clone(),
         hosts,
         is_encrypted,
         apps,

@@ -67,7 +67,19 @@ impl ClusterClient {
     /// # Errors
     /// If the addresses, the certificates or the token cannot be used.
     pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
-        let coordinators = Coordinators::new(addresses, tls, token)?;
+        Self::with_keys(addresses, tls, &store::SigningKeys::of_token(token.clone()))
+    }
+
+    /// The same inside a coordinator. It follows a renewal of the token.
+    ///
+    /// # Errors
+    /// See [`ClusterClient::new`].
+    pub fn with_keys(
+        addresses: &[Address],
+        tls: &TlsSection,
+        keys: &store::SigningKeys,
+    ) -> Result<Self> {
+        let coordinators = Coordinators::new(addresses, tls, keys.clone())?;
         let client = Self {
             coordinators,
             outbox: Arc::default(),
@@ -75,7 +87,7 @@ impl ClusterClient {
             prints_notices: false,
             request_id: None,
         };
-        Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
+        Ok(client.as_caller(match store::Credential::parse(keys.token().reveal()) {
             Some(key) => key.caller(),
             None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
         }))

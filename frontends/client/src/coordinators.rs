@@ -12,10 +12,10 @@ use api::pb::cluster_client::ClusterClient as Rpc;
 use api::protocol::command::REPLY_BYTES_MAX;
 use api::protocol::connect::{Link, TOKEN_KEY, token_metadata};
 use api::protocol::members::AddressBook;
-use api::{Address, Secret, pb};
+use api::{Address, pb};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use store::SigningKeys;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -61,7 +61,7 @@ impl Known {
 #[derive(Clone)]
 pub(crate) struct Coordinators {
     known: Arc<Mutex<Known>>,
-    token: MetadataValue<Ascii>,
+    keys: SigningKeys,
     pub(crate) caller: Arc<api::caller::Caller>,
     /// Index of the one that answered last.
     preferred: Arc<AtomicUsize>,
@@ -69,20 +69,20 @@ pub(crate) struct Coordinators {
 
 impl Coordinators {
     /// Does not connect yet.
-    pub(crate) fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
+    pub(crate) fn new(addresses: &[Address], tls: &TlsSection, keys: SigningKeys) -> Result<Self> {
         if addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
         // Fails if the process has chosen a provider already, which is fine, too.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let token = token_metadata(token).ok_or_else(|| {
+        token_metadata(&keys.token()).ok_or_else(|| {
             ClientError::Denied("the cluster token is not one line of printable ASCII".into())
         })?;
         let mut known = Known { tls: tls.clone(), ..Known::default() };
         known.add(addresses)?;
         Ok(Self {
             known: Arc::new(Mutex::new(known)),
-            token,
+            keys,
             caller: Arc::default(),
             preferred: Arc::default(),
         })
@@ -243,7 +243,9 @@ impl Coordinators {
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.metadata_mut().insert(TOKEN_KEY, self.token.clone());
+        if let Some(token) = token_metadata(&self.keys.token()) {
+            request.metadata_mut().insert(TOKEN_KEY, token);
+        }
         self.caller.attach(request.metadata_mut());
         request
     }

@@ -109,7 +109,8 @@ async fn look_up(options: &ConsoleOptions, name: &str) -> Result<Place, NoAnswer
         }
         None => Err(NoAnswer::Starting(format!("`{name}` is not ready yet ({state})"))),
         Some(address) => {
-            let secret = store::app_secret(&options.token, &command.id, status.generation);
+            let key = options.keys.at(status.submitted_ms);
+            let secret = store::app_secret(&key, &command.id, status.generation);
             Ok(Place { id: command.id, address, secret })
         }
     }

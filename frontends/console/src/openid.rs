@@ -53,7 +53,7 @@ struct Attempt {
 impl Attempt {
     fn of(options: &ConsoleOptions, seed: &str) -> Self {
         let [state, nonce, verifier] = ["state", "nonce", "verifier"].map(|what| {
-            store::derive_secret(&options.token, &format!("openid {what} {seed}"))
+            store::derive_secret(&options.keys.token(), &format!("openid {what} {seed}"))
                 .reveal()
                 .to_owned()
         });

@@ -54,14 +54,16 @@ pub(crate) fn cookie(
     value: &str,
     seconds: u64,
 ) -> String {
-    let (name, secure) =
-        (cookie_name(&options.token, ending), if options.is_encrypted { "; Secure" } else { "" });
+    let (name, secure) = (
+        cookie_name(&options.keys.at(0), ending),
+        if options.is_encrypted { "; Secure" } else { "" },
+    );
     format!("{name}={value}; Path={path}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }
 
 /// The values of the cookies whose name has this ending.
 pub(crate) fn cookies(options: &ConsoleOptions, ending: &str, headers: &HeaderMap) -> Vec<String> {
-    let prefix = format!("{}=", cookie_name(&options.token, ending));
+    let prefix = format!("{}=", cookie_name(&options.keys.at(0), ending));
     let sent =
         headers.get_all(header::COOKIE).iter().map(|it| String::from_utf8_lossy(it.as_bytes()));
     let sent = sent.collect::<Vec<_>>().join(";");
@@ -74,7 +76,7 @@ pub(crate) fn caller(
     session: Ticket<'_>,
     headers: &HeaderMap,
 ) -> Option<Caller> {
-    cookies(options, "", headers).iter().find_map(|it| session.caller(&options.token, it, now_ms()))
+    cookies(options, "", headers).iter().find_map(|it| session.caller(&options.keys, it, now_ms()))
 }
 
 /// A request whose caller is not known yet.
@@ -128,7 +130,8 @@ impl Arrival {
         };
         pass.changed("session");
         let until_ms = now_ms() + seconds * 1_000;
-        let session = Ticket::ConsoleSession.issue(&self.options.token, pass.caller(), until_ms);
+        let session =
+            Ticket::ConsoleSession.issue(&self.options.keys.token(), pass.caller(), until_ms);
         set_cookie(&self.options, &session, seconds)
     }
 
@@ -198,7 +201,7 @@ pub(crate) async fn with_link(arrival: Arrival, RawQuery(query): RawQuery) -> Re
     let query = Fields::parse(query.unwrap_or_default().as_bytes());
     let ticket = query.get("ticket").unwrap_or_default();
     let shown =
-        Ticket::ConsoleLink.caller(&arrival.options.token, ticket, now_ms()).ok_or_else(|| {
+        Ticket::ConsoleLink.caller(&arrival.options.keys, ticket, now_ms()).ok_or_else(|| {
             arrival.refuse(&format!(
             "This link is older than {LINK_MINUTES} minutes, incomplete, or for another cluster."
         ))
@@ -228,10 +231,11 @@ mod tests {
     #[test]
     fn a_link_expires_and_is_no_session() {
         let (token, ann) = (Secret::new("a"), Caller::token("ann lee"));
+        let keys = store::SigningKeys::of_token(token.clone());
         let path = sign_in_path(&token, &ann, 1_000);
         let ticket = path.strip_prefix("/sign-in?ticket=").expect("a link");
-        assert_eq!(Ticket::ConsoleLink.caller(&token, ticket, 300_999), Some(ann));
-        assert_eq!(Ticket::ConsoleLink.caller(&token, ticket, 301_000), None);
-        assert_eq!(Ticket::ConsoleSession.caller(&token, ticket, 1_000), None);
+        assert_eq!(Ticket::ConsoleLink.caller(&keys, ticket, 300_999), Some(ann));
+        assert_eq!(Ticket::ConsoleLink.caller(&keys, ticket, 301_000), None);
+        assert_eq!(Ticket::ConsoleSession.caller(&keys, ticket, 1_000), None);
     }
 }

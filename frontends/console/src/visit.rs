@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use api::Secret;
 use api::caller::Role;
 use api::config::{OpenIdSection, StoreSection};
 use axum::extract::FromRequestParts;
@@ -11,8 +10,8 @@ use axum::http::request::Parts;
 use client::ClusterClient;
 use coordinator_core::rights::Action;
 use gate::Pass;
-use store::Store;
 use store::objects::Objects;
+use store::{SigningKeys, Store};
 
 use crate::apps::Apps;
 
@@ -27,8 +26,8 @@ pub struct ConsoleOptions {
     pub section: StoreSection,
     /// The buckets of its users.
     pub objects: Objects,
-    /// Its token, which signs sessions.
-    pub token: Secret,
+    /// Its keys. The token signs sessions.
+    pub keys: SigningKeys,
     /// The names under which browsers may come, besides `localhost` and IP addresses. A port is ignored.
     pub hosts: Vec<String>,
     /// Whether the port uses TLS.

@@ -59,7 +59,8 @@ impl FromRequestParts<MlflowOptions> for Caller {
             ),
             _ => (String::new(), foreign),
         };
-        let (shown, task) = match (gate.identify(&text), Identity::of(&options.token, &text)) {
+        let identity = options.keys.accepted().iter().find_map(|key| Identity::of(key, &text));
+        let (shown, task) = match (gate.identify(&text), identity) {
             (Some(shown), _) => (shown, None),
             (None, Some(identity)) => {
                 gate.ready().await?;

@@ -18,13 +18,12 @@ mod runs;
 mod search;
 mod validation;
 
-use api::Secret;
 use axum::http::{Method, Uri};
 use axum::routing::{any, get};
 use axum::{Json, Router};
 use client::ClusterClient;
 use serde_json::{Value, json};
-use store::Store;
+use store::{SigningKeys, Store};
 
 use crate::error::{Code, Error, shown};
 pub use crate::registry::import::{download_logged, import_logged, logged_program};
@@ -39,8 +38,8 @@ pub struct MlflowOptions {
     pub client: ClusterClient,
     /// Its store, for artifacts.
     pub store: Store,
-    /// Its token, from which the credentials of users follow.
-    pub token: Secret,
+    /// Its keys, from which the credentials of users follow.
+    pub keys: SigningKeys,
 }
 
 /// The routes. There is no fallback.

@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::Address;
 use api::config::{StoreSection, TlsSection};
 use api::resources::InstanceSize;
 use api::schema::AlgorithmSchema;
-use api::{Address, Secret};
 use client::ClusterClient;
 use coordinator_core::kinds::child::Sender;
 use coordinator_core::rights::Action;
 use futures::future::LocalBoxFuture;
 use gate::Pass;
 use serde_json::Value;
-use store::{Buckets, Store, StoreError};
+use store::{Buckets, SigningKeys, Store, StoreError};
 
 use crate::error::Result;
 
@@ -34,8 +34,8 @@ pub struct ApiOptions {
     pub coordinators: Vec<Address>,
     /// Certificates for them.
     pub tls: TlsSection,
-    /// The cluster's token.
-    pub token: Secret,
+    /// The cluster's token and signing keys.
+    pub keys: SigningKeys,
     /// The cluster's store.
     pub store: StoreSection,
     /// Where the buckets are.
@@ -68,7 +68,7 @@ impl Api {
     /// Does not connect yet: the coordinator in this process starts later.
     pub(crate) fn new(options: ApiOptions) -> std::io::Result<Self> {
         std::fs::create_dir_all(&options.staging)?;
-        let client = ClusterClient::new(&options.coordinators, &options.tls, &options.token);
+        let client = ClusterClient::with_keys(&options.coordinators, &options.tls, &options.keys);
         let client = client.map_err(std::io::Error::other)?;
         Ok(Self { options: Arc::new(options), client, pass: None, are_roles_on: false })
     }

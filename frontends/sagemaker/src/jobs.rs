@@ -227,14 +227,17 @@ pub(crate) async fn wait_for_end(
 /// The variables with which the script itself uses this API. Only the script gets them: data are fetched with the keys
 /// of the worker. With roles, the worker adds the keys of the job.
 pub(crate) fn access(api: &Api, caller: &Caller) -> BTreeMap<String, String> {
-    let token = &api.options.token;
+    let token = &api.options.keys.token();
     let variables = match api.are_roles_on {
         true => place(&caller.url, &caller.region),
         false => variables(&api.options.store, token, &caller.user, &caller.url),
     };
     let seal = |(name, value): (&str, String)| {
         let value = if name.ends_with("REGION") { caller.region.clone() } else { value };
-        Some((name.to_owned(), seal_secret(token, name, &Secret::new(value))?))
+        Some((
+            name.to_owned(),
+            seal_secret(&api.options.keys.current(), name, &Secret::new(value))?,
+        ))
     };
     variables.into_iter().filter_map(seal).collect()
 }

@@ -88,8 +88,12 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
                 return Err(ApiError::validation(text));
             }
             let until_ms = api::now_ms() + LINK_MS;
-            let link =
-                store::app_link(&api.options.token, &found.id, api.client.caller(), until_ms);
+            let link = store::app_link(
+                &api.options.keys.token(),
+                &found.id,
+                api.client.caller(),
+                until_ms,
+            );
             Ok(json!({ "AuthorizedUrl": format!("{}{link}", caller.url) }))
         }
         _ => change(call).await.map(|()| json!({})),

@@ -38,7 +38,7 @@ pub(crate) async fn admit<'a>(
     let missing =
         || ApiError::denied("MissingAuthenticationTokenException", "Missing Authentication Token");
     let signed = Scope::of(&head.headers).ok_or_else(missing).and_then(|scope| {
-        let caller = scope.check(&options.token, &options.store, head, body, Utc::now())?;
+        let caller = scope.check(&options.keys, &options.store, head, body, Utc::now())?;
         Ok((scope, caller))
     });
     let (scope, caller) = signed.inspect_err(|error| {

@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, header};
 use chrono::{DateTime, NaiveDateTime, Utc};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
-use store::Credential;
+use store::{Credential, SigningKeys};
 use subtle::ConstantTimeEq;
 
 use crate::error::{ApiError, Result};
@@ -58,20 +58,22 @@ impl<'a> Scope<'a> {
     /// Checks the signature. Returns whose it is.
     pub(crate) fn check(
         &self,
-        token: &Secret,
+        keys: &SigningKeys,
         store: &StoreSection,
         head: &Parts,
         body: &[u8],
         now: DateTime<Utc>,
     ) -> Result<Caller> {
         let own = own_key(store).filter(|(key, _)| *key == self.access_key);
-        let named = |user: String| (Caller::named(&user), secret_key(token, self.access_key));
-        let signer = match (own, Credential::of(token, self.access_key)) {
-            (Some((_, secret)), _) => Some((Caller::named(""), secret.clone())),
-            (None, Some(credential)) => Some((credential.caller(), credential.secret)),
+        let secret = |token: &Secret| secret_key(token, self.access_key);
+        let named =
+            |user: String| (Caller::named(&user), Vec::from_iter(keys.tokens().iter().map(secret)));
+        let signer = match (own, keys.credential(self.access_key)) {
+            (Some((_, secret)), _) => Some((Caller::named(""), vec![secret.clone()])),
+            (None, Some(credential)) => Some((credential.caller(), vec![credential.secret])),
             (None, None) => user_of(self.access_key).map(named),
         };
-        let (caller, secret) = signer.ok_or_else(|| {
+        let (caller, secrets) = signer.ok_or_else(|| {
             ApiError::denied(
                 "UnrecognizedClientException",
                 "The security token included in the request is invalid. `cluster env` shows valid keys.",
@@ -99,17 +101,10 @@ impl<'a> Scope<'a> {
                 "Signature expired: the clocks of client and server differ too much",
             ));
         }
-        let scope = format!("{}/{}/{}/aws4_request", self.date, self.region, self.service);
-        let request = hex(Sha256::digest(self.canonical(head, body)));
-        let mut key = format!("AWS4{}", secret.reveal()).into_bytes();
-        let text = format!("{ALGORITHM}\n{sent}\n{scope}\n{request}");
-        for part in [self.date, self.region, self.service, "aws4_request", &text] {
-            let mut mac =
-                <Hmac<Sha256>>::new_from_slice(&key).map_err(|error| wrong(&error.to_string()))?;
-            mac.update(part.as_bytes());
-            key = mac.finalize().into_bytes().to_vec();
-        }
-        match bool::from(hex(&key).as_bytes().ct_eq(self.signature.as_bytes())) {
+        // Outside of S3, paths are encoded twice.
+        let path = head.uri.path().replace('%', "%25");
+        let request = self.canonical(head, &path, &hex(Sha256::digest(body)));
+        match secrets.iter().any(|secret| self.is_signed_with(secret, sent, &request)) {
             true => Ok(caller),
             false => Err(wrong(
                 "The request signature we calculated does not match the signature you provided. \
@@ -118,8 +113,38 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// The request in the form that is signed.
-    fn canonical(&self, head: &Parts, body: &[u8]) -> String {
+    /// While several tokens are accepted, the one from which the key of a request for S3 follows, if that only names a user.
+    pub(crate) fn token_for_s3(&self, keys: &SigningKeys, head: &Parts) -> Option<Secret> {
+        let tokens = Some(keys.tokens()).filter(|tokens| tokens.len() > 1)?;
+        let header = |name: &str| head.headers.get(name)?.to_str().ok();
+        let (sent, digest) = (header("x-amz-date")?, header("x-amz-content-sha256")?);
+        // S3's own server checks this list later. Until then, it must not multiply the work.
+        if user_of(self.access_key).is_none()
+            || self.signed.split(';').count() > head.headers.len() + 1
+        {
+            return None;
+        }
+        let request = self.canonical(head, head.uri.path(), digest);
+        let signs = |token: &Secret| {
+            self.is_signed_with(&secret_key(token, self.access_key), sent, &request)
+        };
+        tokens.into_iter().find(signs)
+    }
+
+    fn is_signed_with(&self, secret: &Secret, sent: &str, canonical: &str) -> bool {
+        let scope = format!("{}/{}/{}/aws4_request", self.date, self.region, self.service);
+        let text = format!("{ALGORITHM}\n{sent}\n{scope}\n{}", hex(Sha256::digest(canonical)));
+        let mut key = format!("AWS4{}", secret.reveal()).into_bytes();
+        for part in [self.date, self.region, self.service, "aws4_request", &text] {
+            let Ok(mut mac) = <Hmac<Sha256>>::new_from_slice(&key) else { return false };
+            mac.update(part.as_bytes());
+            key = mac.finalize().into_bytes().to_vec();
+        }
+        hex(&key).as_bytes().ct_eq(self.signature.as_bytes()).into()
+    }
+
+    /// The request in the form that is signed. `digest`: that of its body.
+    fn canonical(&self, head: &Parts, path: &str, digest: &str) -> String {
         let mut query: Vec<String> = head
             .uri
             .query()
@@ -141,10 +166,7 @@ impl<'a> Scope<'a> {
             });
             format!("{name}:{}\n", values.collect::<Vec<_>>().join(","))
         });
-        // Outside of S3, paths are encoded twice.
-        let path = head.uri.path().replace('%', "%25");
         let (query, headers) = (query.join("&"), headers.collect::<String>());
-        let digest = hex(Sha256::digest(body));
         format!("{}\n{path}\n{query}\n{headers}\n{}\n{digest}", head.method, self.signed)
     }
 }

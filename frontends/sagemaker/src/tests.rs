@@ -31,7 +31,7 @@ impl Cluster {
         config.coordinator.members = vec![Member { node: NodeId(1), address }];
         let mut coordinator = Coordinator::start(CoordinatorOptions {
             config: config.clone(),
-            token: Secret::new("token"),
+            keys: store::SigningKeys::of_token(Secret::new("token")),
             validate: Arc::new(|_| Ok(())),
             listener: Some(listener),
             is_active: false,
@@ -47,7 +47,7 @@ impl Cluster {
         let options = ApiOptions {
             coordinators: self.config.coordinator.addresses(),
             tls: self.config.tls.clone(),
-            token: Secret::new("token"),
+            keys: store::SigningKeys::of_token(Secret::new("token")),
             store: StoreSection { uri: self.config.store_uri(), ..StoreSection::default() },
             buckets: Buckets::Folder(self.folder.path().join("buckets")),
             staging: self.folder.path().join("published"),

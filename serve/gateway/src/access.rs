@@ -4,13 +4,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use api::Secret;
 use api::caller::Proof;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use subtle::ConstantTimeEq;
+use store::SigningKeys;
 
 use crate::directory::Directory;
 use crate::refusal::refuse;
@@ -31,7 +30,7 @@ pub struct MayProbe;
 pub type Shown = Result<Proof, &'static str>;
 
 /// The token, and who knows the keys. A worker's port has only the former.
-type Checks = (Secret, Option<Arc<dyn Directory>>);
+type Checks = (SigningKeys, Option<Arc<dyn Directory>>);
 
 /// Passes a request on, or refuses it.
 pub(crate) async fn check(
@@ -40,8 +39,8 @@ pub(crate) async fn check(
     request: Request,
     next: Next,
 ) -> Response {
-    let ((token, directory), (mut head, body)) = (&*state, request.into_parts());
-    let shown = may_call(token, caller.ip(), &head.headers);
+    let ((keys, directory), (mut head, body)) = (&*state, request.into_parts());
+    let shown = may_call(keys, caller.ip(), &head.headers);
     if shown == Ok(Proof::Token) {
         head.extensions.insert(Trusted);
     }
@@ -87,8 +86,8 @@ pub fn drop_sessions(headers: &mut HeaderMap) {
     };
 }
 
-fn may_call(token: &Secret, caller: IpAddr, headers: &HeaderMap) -> Shown {
-    let is_right = |sent: &str| bool::from(token.reveal().as_bytes().ct_eq(sent.as_bytes()));
+fn may_call(keys: &SigningKeys, caller: IpAddr, headers: &HeaderMap) -> Shown {
+    let is_right = |sent: &str| keys.is_token(sent.as_bytes());
     match bearer(headers).map(is_right) {
         Some(true) => Ok(Proof::Token),
         _ if caller.to_canonical().is_loopback() => Ok(Proof::Named),
@@ -114,7 +113,7 @@ mod tests {
 
     #[test]
     fn callers_from_other_hosts_need_the_token() {
-        let token = Secret::new("correct-horse");
+        let keys = SigningKeys::of_token(api::Secret::new("correct-horse"));
         let far = "10.0.0.9";
         for (caller, sent, passes) in [
             ("127.0.0.1", None, true),
@@ -133,7 +132,7 @@ mod tests {
             if let Some(sent) = sent {
                 headers.insert(header::AUTHORIZATION, HeaderValue::from_static(sent));
             }
-            let checked = may_call(&token, caller.parse().expect("an address"), &headers);
+            let checked = may_call(&keys, caller.parse().expect("an address"), &headers);
             assert_eq!(checked.is_ok(), passes, "{caller} {sent:?}");
             let message = checked.err().unwrap_or("cluster.token_file");
             assert!(message.contains("cluster.token_file") && !message.contains("horse"));

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use api::Secret;
 use api::config::{HttpSection, ServeSection, TlsSection};
 use api::lock;
 use api::protocol::tls::TlsError;
@@ -14,6 +13,7 @@ use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
+use store::SigningKeys;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
@@ -45,8 +45,8 @@ pub struct GatewayOptions {
     /// This host's certificates. Needed for callers from other hosts and for replicas on other
     /// hosts.
     pub tls: TlsSection,
-    /// The cluster's token. Callers from other hosts send it.
-    pub token: Secret,
+    /// Callers from other hosts send one of its tokens.
+    pub keys: SigningKeys,
     /// The time that requests may wait.
     pub section: HttpSection,
     /// The replicas' settings. The limits of bodies and the drain time also hold for the gateway.
@@ -122,7 +122,7 @@ impl Gateway {
         options: GatewayOptions,
         directory: Arc<dyn Directory>,
     ) -> Result<Self, GatewayError> {
-        let GatewayOptions { listen, tls, token, section, serve, mut fronts, metrics } = options;
+        let GatewayOptions { listen, tls, keys, section, serve, mut fronts, metrics } = options;
         let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, serve.drain_timeout.0);
         limits.http2 = true;
         if !listen.ip().is_loopback() {
@@ -158,7 +158,7 @@ impl Gateway {
             wait: section.wait.0,
             stopping: stopping.clone(),
         };
-        let router = router(endpoints, token, fronts, metrics);
+        let router = router(endpoints, keys, fronts, metrics);
         Ok(Self { listener, address, limits, router, apps, stopping })
     }
 
@@ -209,7 +209,7 @@ async fn bind_apps(listen: SocketAddr, port: u16) -> std::io::Result<TcpListener
 }
 
 /// All routes. The token is checked only for those before `layer`.
-fn router(endpoints: Endpoints, token: Secret, fronts: Fronts, metrics: Collector) -> Router {
+fn router(endpoints: Endpoints, keys: SigningKeys, fronts: Fronts, metrics: Collector) -> Router {
     let responses = Arc::<Mutex<Responses>>::default();
     let counted = Arc::clone(&responses);
     let metrics = move || async move {
@@ -217,7 +217,7 @@ fn router(endpoints: Endpoints, token: Secret, fronts: Fronts, metrics: Collecto
         lock(&responses).expose("cohort_http", &mut page);
         page
     };
-    let access = Arc::new((token, Some(Arc::clone(&endpoints.directory))));
+    let access = Arc::new((keys, Some(Arc::clone(&endpoints.directory))));
     let endpoints = endpoints.routes().merge(fronts.queues).layer(from_fn(access::isolate));
     let to_endpoints = Extension(endpoints.clone());
     let own = Router::new()
@@ -292,7 +292,7 @@ mod tests {
         GatewayOptions {
             listen: listen.parse().expect("an address"),
             tls: TlsSection::default(),
-            token: Secret::new("token"),
+            keys: SigningKeys::of_token(api::Secret::new("token")),
             section: HttpSection::default(),
             serve: ServeSection::default(),
             fronts: Fronts::default(),

@@ -46,7 +46,7 @@ pub async fn serve_metrics(
     };
     let router = Router::new().route("/metrics", get(metrics));
     let router = router.layer(from_fn_with_state(
-        Arc::new((token, None::<Arc<dyn crate::Directory>>)),
+        Arc::new((store::SigningKeys::of_token(token), None::<Arc<dyn crate::Directory>>)),
         access::check,
     ));
     tokio::spawn(connection::serve(listener, router, limits, shutdown));

@@ -64,7 +64,7 @@ async fn open_front_at(listen: &str, wait: Span, tls: TlsSection) -> Front {
     let options = GatewayOptions {
         listen: listen.parse().expect("an address"),
         tls,
-        token: Secret::new("token"),
+        keys: store::SigningKeys::of_token(Secret::new("token")),
         section: HttpSection { wait, ..HttpSection::default() },
         serve: ServeSection { body_max: ByteSize(4096), ..ServeSection::default() },
         fronts: Default::default(),

@@ -6,6 +6,7 @@ use api::{Generation, Name, Secret};
 
 use super::credentials::Credential;
 use super::secrets::{derive_secret, sign, verify};
+use super::signing::SigningKeys;
 
 /// What a ticket is good for.
 #[derive(Clone, Copy, Debug)]
@@ -41,12 +42,13 @@ impl Ticket<'_> {
     }
 
     /// Whose ticket this is. `None`: it has expired, or is for something else.
-    pub fn caller(self, token: &Secret, ticket: &str, now_ms: u64) -> Option<Caller> {
+    pub fn caller(self, keys: &SigningKeys, ticket: &str, now_ms: u64) -> Option<Caller> {
         let (key, signed) = match ticket.split_once('~') {
-            Some((id, signed)) => (Some(Credential::of(token, id)?), signed),
+            Some((id, signed)) => (Some(keys.credential(id)?), signed),
             None => (None, ticket),
         };
-        let text = verify(key.as_ref().map_or(token, |key| &key.secret), &self.purpose(), signed)?;
+        let signers = key.as_ref().map_or_else(|| keys.tokens(), |key| vec![key.secret.clone()]);
+        let text = signers.iter().find_map(|signer| verify(signer, &self.purpose(), signed))?;
         let (until_ms, user, proof) = match serde_json::from_str::<(u64, String, Proof)>(&text) {
             Ok(read) => read,
             // Earlier releases named only a user.
@@ -79,13 +81,14 @@ mod tests {
     #[test]
     fn a_ticket_expires_and_has_one_purpose() {
         let (token, caller) = (Secret::new("a"), Caller::token("ann lee"));
+        let keys = SigningKeys::of_token(token.clone());
         let all = [ConsoleLink, ConsoleSession, AppLink("a"), AppLink("b"), AppSession("a")];
         for (at, purpose) in all.into_iter().enumerate() {
             let ticket = purpose.issue(&token, &caller, 1_000);
-            assert_eq!(purpose.caller(&token, &ticket, 1_000), None);
+            assert_eq!(purpose.caller(&keys, &ticket, 1_000), None);
             for (other_at, other) in all.into_iter().enumerate() {
                 let expected = (at == other_at).then_some(&caller);
-                assert_eq!(other.caller(&token, &ticket, 999).as_ref(), expected, "{other:?}");
+                assert_eq!(other.caller(&keys, &ticket, 999).as_ref(), expected, "{other:?}");
             }
         }
     }
@@ -95,7 +98,8 @@ mod tests {
         let token = Secret::new("a");
         let key = Credential::of(&token, "key-1").expect("a key");
         let ticket = ConsoleLink.issue(&key.text(), &Caller::token("ann"), 9);
-        let read = |ticket: &str| ConsoleLink.caller(&token, ticket, 0);
+        let keys = SigningKeys::of_token(token.clone());
+        let read = |ticket: &str| ConsoleLink.caller(&keys, ticket, 0);
         assert_eq!(read(&ticket).map(|it| it.proof), Some(Proof::Key("key-1".into())));
         assert_eq!(read(&ticket.replace("key-1", "key-2")), None);
         assert_eq!(read(&ticket.replace("key-1~", "")), None);

@@ -53,7 +53,7 @@ pub fn lone_options(dir: &Path) -> RaftOptions {
         cluster_id: "test".into(),
         seed: 7,
         tls: TlsSection::default(),
-        token: Secret::new("right-token"),
+        keys: store::SigningKeys::of_token(Secret::new("right-token")),
     }
 }
 

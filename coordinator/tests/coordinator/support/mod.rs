@@ -111,7 +111,7 @@ impl Group {
         config.coordinator.node = NodeId(node);
         CoordinatorOptions {
             config,
-            token: Secret::new(TOKEN),
+            keys: store::SigningKeys::of_token(Secret::new(TOKEN)),
             validate: Arc::new(|spec: &JobSpec| match spec.algorithm.as_str() {
                 "transformer" => Ok(()),
                 other => Err(format!("unknown algorithm `{other}`")),

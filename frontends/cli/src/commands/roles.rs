@@ -63,15 +63,15 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
         config.coordinator.node = NodeId(node);
         config.validate()?;
     }
-    let token = read_token(&config.cluster.token_file)?;
+    let keys = store::SigningKeys::of_token(read_token(&config.cluster.token_file)?);
     make_private_folder(&config.cluster.dir)?;
     probe_store(&config).await?;
     let shutdown = stop_on_signal()?;
-    let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &token)?;
+    let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &keys)?;
     let validate = Arc::new(validate_job);
     let options = CoordinatorOptions {
         config,
-        token,
+        keys,
         validate,
         listener: None,
         is_active: true,

@@ -36,7 +36,7 @@ fn of_client(error: ClientError) -> TaskError {
 }
 
 fn client(options: &ApiOptions) -> Result<ClusterClient, TaskError> {
-    ClusterClient::new(&options.coordinators, &options.tls, &options.token)
+    ClusterClient::with_keys(&options.coordinators, &options.tls, &options.keys)
         .map_err(TaskError::lasting)
 }
 
@@ -71,10 +71,14 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
         let user = if user.is_empty() { "user" } else { &user };
         // With roles, the worker adds the keys of the job.
         let has_own = client(&options)?.whoami().await.map_err(of_client)?.are_roles_on;
-        let variables = sagemaker::variables(section, &options.token, user, &url).into_iter();
+        let variables =
+            sagemaker::variables(section, &options.keys.token(), user, &url).into_iter();
         let variables = variables.filter(|(name, _)| !has_own || name.ends_with("REGION"));
         gathered.secrets.extend(variables.filter_map(|(name, value)| {
-            Some((name.to_owned(), seal_secret(&options.token, name, &Secret::new(value))?))
+            Some((
+                name.to_owned(),
+                seal_secret(&options.keys.current(), name, &Secret::new(value))?,
+            ))
         }));
     }
     Ok(gathered)

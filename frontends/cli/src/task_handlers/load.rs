@@ -74,7 +74,8 @@ pub(super) async fn test(options: ApiOptions, test: LoadTest) -> Result<Measured
 }
 
 async fn sender(options: &ApiOptions, test: &LoadTest) -> Result<Sender, String> {
-    let ApiOptions { coordinators, tls, token, .. } = options;
+    let ApiOptions { coordinators, tls, keys, .. } = options;
+    let token = &keys.token();
     let client = ClusterClient::new(coordinators, tls, token).map_err(|it| it.to_string())?;
     let mut all = client.status().await.map_err(|it| it.to_string())?.coordinators;
     all.retain(|one| one.state == CoordinatorState::Leader);

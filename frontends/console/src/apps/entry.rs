@@ -36,7 +36,7 @@ pub(crate) async fn hand_over(
         return Ok(Page::new(name.as_str(), body).into_response());
     }
     let link = store::app_link(
-        &visit.options.token,
+        &visit.options.keys.token(),
         name.as_str(),
         visit.pass.caller(),
         now_ms() + HAND_OVER_MS,

@@ -54,14 +54,14 @@ fn enter(arrival: &Arrival, name: &str, uri: &Uri) -> Response {
     let options = &*arrival.options;
     let query = Fields::parse(uri.query().unwrap_or_default().as_bytes());
     let ticket = query.get("ticket").unwrap_or_default();
-    let Some(caller) = Ticket::AppLink(name).caller(&options.token, ticket, now_ms()) else {
+    let Some(caller) = Ticket::AppLink(name).caller(&options.keys, ticket, now_ms()) else {
         let text = format!(
             "This link has expired, is incomplete, or is for another cluster. {HOW_TO_OPEN}"
         );
         return refusal(&arrival.refuse(&text));
     };
     let (prefix, until_ms) = (prefix(name), now_ms() + SESSION_SECONDS * 1_000);
-    let session = Ticket::AppSession(name).issue(&options.token, &caller, until_ms);
+    let session = Ticket::AppSession(name).issue(&options.keys.token(), &caller, until_ms);
     let to = query.get("to").unwrap_or_default().trim_start_matches('/');
     let to = format!("{prefix}{}", utf8_percent_encode(to, ESCAPED));
     let cookie = session::cookie(options, ("", &prefix), &session, SESSION_SECONDS);

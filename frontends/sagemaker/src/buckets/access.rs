@@ -160,7 +160,7 @@ impl Visit {
                 "Signature is required",
             )));
         };
-        let caller = match Credential::of(&self.api.options.token, access_key) {
+        let caller = match Credential::of(&self.api.options.keys.current(), access_key) {
             Some(credential) => credential.caller(),
             None => Caller::named(&keys::user_of(access_key).unwrap_or_default()),
         };

@@ -12,7 +12,7 @@ use s3s::auth::{S3Auth, SecretKey};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
-use store::{Buckets, Credential};
+use store::{Buckets, SigningKeys};
 use tracing::Instrument;
 
 use super::access::{Access, Visit, WRONG_KEY, is_for_store};
@@ -44,7 +44,7 @@ impl S3Front {
             let mut config = S3Config::default();
             config.xml_max_body_size = XML_BYTES_MAX;
             service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-            service.set_auth(Keys(api.options.token.clone()));
+            service.set_auth(Keys(api.options.keys.clone()));
             service.set_access(Access);
             service.build()
         };
@@ -84,7 +84,11 @@ impl S3Front {
         };
         request.extensions_mut().insert(Arc::clone(&visit));
         let what = request.method().to_string();
-        let answer = service.call(request.map(s3s::Body::http_body_unsync)).await;
+        let (head, body) = request.into_parts();
+        let token =
+            Scope::of(&head.headers).and_then(|it| it.token_for_s3(&self.api.options.keys, &head));
+        let request = Request::from_parts(head, body).map(s3s::Body::http_body_unsync);
+        let answer = TOKEN.scope(token, service.call(request)).await;
         let answer = answer.map_err(|error| ApiError::validation(format!("{error:?}")))?;
         match answer.status() {
             StatusCode::FORBIDDEN => visit.refused(&what),
@@ -129,14 +133,21 @@ fn finish(answer: Response<s3s::Body>) -> Response {
     Response::from_parts(head, Body::new(body))
 }
 
-/// The secret keys of the users, which follow from the cluster's token.
-struct Keys(api::Secret);
+/// The secret keys of the users, which follow from the cluster's.
+struct Keys(SigningKeys);
+
+tokio::task_local! {
+    /// The token with which a key that only names a user was made, while two are accepted. s3s asks for one secret.
+    static TOKEN: Option<api::Secret>;
+}
 
 #[async_trait::async_trait]
 impl S3Auth for Keys {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        let old = || keys::user_of(access_key).map(|_| keys::secret_key(&self.0, access_key));
-        let secret = Credential::of(&self.0, access_key).map(|it| it.secret).or_else(old);
+        let token =
+            || TOKEN.try_with(Clone::clone).ok().flatten().unwrap_or_else(|| self.0.token());
+        let old = || keys::user_of(access_key).map(|_| keys::secret_key(&token(), access_key));
+        let secret = self.0.credential(access_key).map(|it| it.secret).or_else(old);
         secret.map(|secret| secret.reveal().into()).ok_or_else(|| s3_error!(InvalidAccessKeyId))
     }
 }

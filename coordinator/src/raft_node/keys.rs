@@ -1,0 +1,22 @@
+//! The record with the tokens and signing keys. It is of no kind that clients can read, and only a token opens it.
+
+use coordinator_core::records::Versioned;
+use coordinator_core::{RecordKey, Records};
+
+const KIND: &str = "signing-keys";
+const ID: &str = "ring";
+
+/// What a coordinator says if its token does not open the record.
+pub(crate) const KEYS_LOCKED: &str = "the token in cluster.token_file does not open the signing keys, so users' keys and \
+     stored secrets do not work: put the cluster's present token there, or after a restore that of the backup, and start \
+     the coordinator again";
+
+/// Where the record is.
+pub(crate) fn keys_record() -> RecordKey {
+    RecordKey::new(KIND, ID)
+}
+
+/// The record. There is none until the first renewal.
+pub(crate) fn stored_keys(records: &Records) -> Option<&Versioned> {
+    records.get_live(KIND, ID)
+}
