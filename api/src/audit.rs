@@ -200,6 +200,9 @@ pub struct Search {
     pub until_ms: Option<u64>,
     /// Only entries with smaller numbers.
     pub before: Option<u64>,
+    /// Only entries with larger numbers. Older parts of the log are not read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<u64>,
     /// So many of the newest.
     pub limit: usize,
 }
@@ -221,6 +224,7 @@ impl Search {
             && self.outcome.is_none_or(|it| it == event.outcome)
             && (self.since_ms..self.until_ms.unwrap_or(u64::MAX)).contains(&event.time_ms)
             && self.before.is_none_or(|before| *number < before)
+            && self.after.is_none_or(|after| *number > after)
             && (self.text.is_empty() || has_text())
     }
 }

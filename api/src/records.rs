@@ -584,11 +584,15 @@ pub enum WorkerState {
     Checking,
     /// The check of its host failed. The check is repeated.
     Unhealthy,
+    /// It has stopped answering without notice. Only the list of all workers has this state.
+    Lost,
+    /// It has ended after saying so, or after a drain. Only the list of all workers has this state.
+    Left,
 }
 
 api_job::displayed_as_written!(WorkerState);
 
-/// The state of a worker. It is not stored in the log.
+/// The state of a worker. The leader's roster stores it, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WorkerView {
     /// Its name.
@@ -612,6 +616,9 @@ pub struct WorkerView {
     pub reason: String,
     /// Milliseconds until it counts as lost, if it sends nothing.
     pub lease_ms: u64,
+    /// When it last sent something. Only the list of all workers has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seen_ms: Option<u64>,
     /// Market and prices of its host.
     #[serde(default)]
     pub price: HostPrice,

@@ -39,12 +39,16 @@ impl Numbers {
             page.gauge(&format!("cohort_raft_{name}"), help).add(&[], value);
         }
         let Some(leadership) = self.leaderships.borrow().clone() else { return page };
-        let (workers, counts) = tokio::join!(
-            timeout(ANSWER_WAIT, leadership.workers()),
+        let (workers, all, counts) = tokio::join!(
+            timeout(ANSWER_WAIT, leadership.workers(false)),
+            timeout(ANSWER_WAIT, leadership.workers(true)),
             timeout(ANSWER_WAIT, self.index.counts(&self.raft))
         );
         if let Ok(Ok(workers)) = workers {
             add_workers(&workers, &mut page);
+        }
+        if let Ok(Ok(all)) = all {
+            add_lost(&all, &mut page);
         }
         if let Ok(Ok(counts)) = counts {
             add_workloads(counts, &mut page);
@@ -66,6 +70,20 @@ fn add_workers(workers: &[WorkerView], page: &mut Exposition) {
     page.gauge("cohort_slots", "Slots of all workers.").add(&[], sum(|it| it.slots));
     page.gauge("cohort_slots_used", "Slots that have a task.").add(&[], sum(|it| it.used));
     page.gauge("cohort_slots_free", "Slots that can get a task now.").add(&[], sum(free));
+}
+
+fn add_lost(all: &[WorkerView], page: &mut Exposition) {
+    let lost = Vec::from_iter(all.iter().filter(|it| it.state == WorkerState::Lost));
+    page.gauge("cohort_workers_lost", "Workers that have stopped answering without notice.")
+        .add(&[], lost.len());
+    let mut seen = page.gauge(
+        "cohort_lost_worker_last_seen_seconds",
+        "When a lost worker last answered, as Unix time.",
+    );
+    for worker in lost {
+        let labels = [("worker", worker.name.as_str()), ("host", worker.host.as_str())];
+        seen.add(&labels, worker.last_seen_ms.unwrap_or(0) / 1_000);
+    }
 }
 
 fn add_workloads(counts: Vec<(&str, String, u64)>, page: &mut Exposition) {

@@ -171,6 +171,13 @@ pub enum Command {
     },
     /// Lists the workers.
     Workers,
+    /// Lists the workers, with those that are lost or have left.
+    AllWorkers,
+    /// Takes a worker that is lost or has left off that list. The answer is its name.
+    ForgetWorker {
+        /// The worker.
+        worker: Name,
+    },
     /// Says what waits and why. The answer is a [`QueueView`](crate::queue::QueueView).
     Queue,
     /// Reads the last collective operations of a job's ranks.
@@ -213,6 +220,8 @@ impl Command {
             Self::Cost { .. } => "cost",
             Self::Cleanup { .. } => "cleanup",
             Self::Workers => "workers",
+            Self::AllWorkers => "all-workers",
+            Self::ForgetWorker { .. } => "forget-worker",
             Self::Queue => "queue",
             Self::Flight { .. } => "flight",
         }

@@ -45,6 +45,7 @@ mod replicas;
 mod reports;
 mod retain;
 mod room;
+mod roster;
 mod rules;
 mod schedule;
 mod shares;
@@ -92,6 +93,7 @@ pub struct Leader {
     workers: BTreeMap<Name, Worker>,
     /// Workers that were lost and are no longer listed: their hosts are checked when they come back.
     lost: BTreeSet<Name>,
+    roster: roster::Roster,
     /// Moments that are added to a job's history with the next change of its record.
     moments: BTreeMap<Name, Vec<Moment>>,
     sessions: BTreeMap<SessionId, Name>,
@@ -150,6 +152,7 @@ impl Leader {
             watches: BTreeMap::new(),
             workers: BTreeMap::new(),
             lost: BTreeSet::new(),
+            roster: roster::read(records),
             moments: BTreeMap::new(),
             sessions: BTreeMap::new(),
             gangs,

@@ -237,6 +237,10 @@ impl AuditLog {
             }
             expected = head.last.clone();
         }
+        let after = search.as_ref().and_then(|it| it.after).unwrap_or(0);
+        if expected.number <= after {
+            return Ok(page);
+        }
         let since_ms = search.as_ref().map_or(0, |it| it.since_ms.saturating_sub(DISORDER_MS));
         // If its entries were moved since the previous page, the object may have later ones.
         let newest = expected.number;
@@ -274,6 +278,10 @@ impl AuditLog {
                 }
                 let has_moved = !entries.is_empty();
                 page.entries.extend(entries.into_iter().filter(is_wanted));
+                if walk.expected.number <= after {
+                    walk.expected = Link::default();
+                    break 'groups;
+                }
                 let is_full = page.entries.len() >= limit || walk.problems.len() >= PAGE_MAX;
                 if has_moved && walk.expected.number > 0 && (is_full || began.elapsed() > PAGE_TIME)
                 {
@@ -282,7 +290,7 @@ impl AuditLog {
                 }
             }
         }
-        walk.skip_to(0);
+        walk.skip_to(after);
         walk.problems.dedup();
         walk.problems.truncate(PAGE_MAX);
         Ok(Page { problems: walk.problems, ..page })

@@ -122,7 +122,7 @@ impl Attempt {
         let may_quote = match command {
             Command::Apply(apply) => !OF_TEAM.contains(&apply.kind.as_str()),
             Command::Stop { .. } | Command::Delete { .. } => false,
-            Command::Drain { .. } | Command::Undrain { .. } => false,
+            Command::Drain { .. } | Command::Undrain { .. } | Command::ForgetWorker { .. } => false,
             _ => true,
         };
         let (caller, action) = (caller.clone(), command.name());

@@ -93,7 +93,10 @@ impl Commands {
                 return reply(self.index.page(&self.raft, &query).await);
             }
             Command::Audit { request } => {
-                self.audit_recorder.hurry().await;
+                // A follower asks every second, which would keep repeated events from being combined.
+                if request.search.as_ref().is_none_or(|search| search.after.is_none()) {
+                    self.audit_recorder.hurry().await;
+                }
                 return reply(to_json(&self.audit_log.page(&leadership, request).await?));
             }
             Command::Demand { source, demands } => {
@@ -129,8 +132,9 @@ impl Commands {
                 view.retain(|project| rights.has(Role::Viewer, project));
                 return reply(to_json(&view));
             }
-            Command::Workers => {
-                let mut workers = leadership.workers().await?;
+            Command::Workers | Command::AllWorkers => {
+                let mut workers =
+                    leadership.workers(matches!(command, Command::AllWorkers)).await?;
                 let may_read =
                     |id: &str| rights.allow(&records, Action::Workload(Role::Viewer, id)).is_ok();
                 for worker in &mut workers {
@@ -230,7 +234,9 @@ pub(crate) fn target(command: &Command) -> String {
         }
         Command::Resume { name, .. } => format!("{KIND_WORKLOAD}/{name}"),
         Command::Register { name, .. } => format!("{}/{name}", api::records::KIND_MODEL),
-        Command::Drain { worker, .. } | Command::Undrain { worker } => format!("worker/{worker}"),
+        Command::Drain { worker, .. }
+        | Command::Undrain { worker }
+        | Command::ForgetWorker { worker } => format!("worker/{worker}"),
         Command::Log(log) => format!("run/{}", log.run),
         Command::Experiment(edit) => {
             let name = edit.id.as_deref().or(edit.title.as_deref());

@@ -57,7 +57,7 @@ pub(crate) enum LeaderInput {
     /// The next step of a change of the coordinators. The reply follows its commit; false: another step was faster.
     Members { next: Members, reply: oneshot::Sender<bool> },
     /// Asks for the workers.
-    Workers { reply: oneshot::Sender<Vec<WorkerView>> },
+    Workers { all: bool, reply: oneshot::Sender<Vec<WorkerView>> },
     /// Asks for the sessions of the workers that run a workload.
     Sessions { workload: Name, generation: Generation, reply: oneshot::Sender<Vec<SessionHandle>> },
     /// Asks for the leader's time, and for what is idle.
@@ -151,9 +151,9 @@ impl Leadership {
         self.ask(|reply| LeaderInput::Members { next, reply }).await
     }
 
-    /// The workers.
-    pub(crate) async fn workers(&self) -> Result<Vec<WorkerView>, Status> {
-        self.ask(|reply| LeaderInput::Workers { reply }).await
+    /// The workers. `all`: also those that are lost or have left.
+    pub(crate) async fn workers(&self, all: bool) -> Result<Vec<WorkerView>, Status> {
+        self.ask(|reply| LeaderInput::Workers { all, reply }).await
     }
 
     /// Has the workers upload the points that they hold back for the idle replicas of a workload.

@@ -48,8 +48,8 @@ use crate::task_handlers::TaskHandlers;
 const UNDER_WAY_MAX: usize = 64;
 /// Ticks in a row before waiting inputs get their turn. If there is more to do, it is done after the next input.
 const TICKS_AT_ONCE: usize = 64;
-// Each tick after an input may add a transaction.
-const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE < PROPOSALS_MAX);
+// Each tick after an input may add a transaction, and the roster two.
+const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE + 2 < PROPOSALS_MAX);
 
 /// A leader that has read no messages for this long was paused. It reads none while a commit is that slow.
 const AWAY: Duration = Duration::from_millis(500);
@@ -295,8 +295,9 @@ impl Term {
                 }
                 return self.reply(reply, is_next);
             }
-            LeaderInput::Workers { reply } => {
-                return self.reply(reply, self.leader.workers(self.clock.now()));
+            LeaderInput::Workers { all, reply } => {
+                let list = if all { Leader::all_workers } else { Leader::workers };
+                return self.reply(reply, list(&self.leader, self.clock.now()));
             }
         };
         if has_written { self.tick() } else { Ok(()) }
@@ -367,7 +368,7 @@ impl Term {
             return self.reply(reply, to_json(&())).map(|()| false);
         }
         self.attempt = Attempt::of(&caller, &command).filter(|_| is_new);
-        let is_deletion = matches!(command, Command::Delete { .. });
+        let is_deletion = matches!(command, Command::Delete { .. } | Command::ForgetWorker { .. });
         let mut has_written = false;
         // A repeated request is answered with the record of the first attempt.
         if self.records.outcome(&request_id).is_none() {
@@ -415,6 +416,8 @@ impl Term {
             // This only extends leases and other waits.
             self.leader.decide(&self.records, now, Input::WasAway { milliseconds });
         }
+        let changes_workers =
+            matches!(input, Input::Tick | Input::WorkerHello { .. } | Input::WorkerDetached { .. });
         let decision = self.leader.decide(&self.records, now, input);
         if let Some(fault) = self.leader.misled() {
             return Err(fault.clone().into());
@@ -442,6 +445,9 @@ impl Term {
             self.then(move |term| {
                 effects.into_iter().try_for_each(|effect| term.carry_out(effect, version))
             })?;
+        }
+        if changes_workers && let Some(transaction) = self.leader.call_roll(now) {
+            self.commit(transaction, None)?;
         }
         Ok(Decided { has_written, reply })
     }

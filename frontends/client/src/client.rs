@@ -250,6 +250,14 @@ impl ClusterClient {
         self.execute(&Command::Workers).await
     }
 
+    /// The workers, with those that are lost or have left.
+    ///
+    /// # Errors
+    /// `Invalid` if the leader has an earlier release.
+    pub async fn all_workers(&self) -> Result<Vec<WorkerView>> {
+        self.execute(&Command::AllWorkers).await
+    }
+
     /// What waits and why, and what the projects use.
     ///
     /// # Errors

@@ -113,10 +113,12 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         read("ended", 5, vec![is(json!(["succeeded", "stopped"])), is_kept()], &plain),
         Group::read(&visit, &[KIND_JOB, KIND_COMMAND], "ended", COUNTED_MAX, vec![is_recent()]),
         crate::endpoint::all(&visit),
-        async { Ok(visit.client.workers().await?) },
+        all_workers(&visit),
     )?;
     let is_new = searches.0.is_empty()
         && [&running, &waiting, &failed, &ended].iter().all(|group| group.runs.is_empty());
+    let (lost, workers): (Vec<_>, Vec<_>) =
+        workers.into_iter().partition(|it| it.state == WorkerState::Lost);
     let (used, slots) =
         workers.iter().fold((0, 0), |(used, all), it| (used + it.used, all + it.slots));
     let prices: Vec<f64> = workers.iter().filter_map(|worker| worker.price.price).collect();
@@ -144,6 +146,12 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             (figure("Slots in use", format!("{used} of {slots}"), &price))
             (cost(&paid))
         }
+        @if !lost.is_empty() {
+            p.notice.warning #lost { (parts::sentence(&format!(
+                "{} lost. The table of workers says when. `cluster workers --forget NAME` removes one that will not return.",
+                if lost.len() == 1 { "A worker is".to_owned() } else { format!("{} workers are", lost.len()) }
+            ))) }
+        }
         @for endpoint in troubled {
             p.notice.warning {
                 "Endpoint " a href=(path_of(KIND_ENDPOINT, &endpoint.id)) { (endpoint.id) } ": "
@@ -169,12 +177,23 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         (searches)
         (failed.card("Failed in the last 24 hours", Some("state = failed")))
         (ended.card("Ended", None))
-        (card("Workers", hosts(workers)))
+        (card("Workers", hosts([lost, workers].concat())))
     };
     let actions = html! { a.button href="/queue" { "Queue" } a.button href="/cost" { "Cost" }
         @if visit.may_create() { a.button.primary href="/new/job" { "New job" } }
     };
     Ok(Page { is_live: true, actions, ..Page::new("Overview", body) }.placed("/", ["jobs"]))
+}
+
+/// The workers, with the lost ones. Those that have left need no attention.
+async fn all_workers(visit: &Visit) -> Result<Vec<WorkerView>> {
+    let mut workers = match visit.client.all_workers().await {
+        // The leader has an earlier release.
+        Err(client::ClientError::Invalid(_)) => visit.client.workers().await?,
+        found => found?,
+    };
+    workers.retain(|worker| worker.state != WorkerState::Left);
+    Ok(workers)
 }
 
 /// The cost of the workloads that have ended lately: money if all their workers have prices, and else time.
@@ -208,13 +227,15 @@ fn hosts(mut workers: Vec<WorkerView>) -> Markup {
         @for worker in workers.iter().take(WORKERS_MAX) {
             @let (resources, class) = (&worker.resources, match worker.state {
                 WorkerState::Attached => "succeeded",
-                WorkerState::Away | WorkerState::Unhealthy => "failed",
+                WorkerState::Away | WorkerState::Lost | WorkerState::Unhealthy => "failed",
                 _ => "queued",
             });
             tr id={ "worker-" (worker.name) } {
                 th scope="row" { (worker.name) }
                 td { (worker.host) @for (key, value) in &resources.labels { " " code { (key) "=" (value) } } }
-                td { span class={ "state " (class) } { (worker.state) } " " (parts::sentence(&worker.reason)) }
+                td { span class={ "state " (class) } { (worker.state) } " " (parts::sentence(&worker.reason))
+                    @if let Some(seen) = worker.last_seen_ms.filter(|_| !worker.attached) { div.muted { "Last seen " (parts::ago(seen)) } }
+                }
                 td { progress max=(worker.slots) value=(worker.used) aria-label="Slots in use" {} " " (worker.used) " of " (worker.slots) }
                 td { (known(resources.cpus.into(), resources.cpus.to_string())) }
                 td { (known(resources.memory.0, shown::bytes(resources.memory.0))) }
@@ -234,6 +255,6 @@ fn hosts(mut workers: Vec<WorkerView>) -> Markup {
     };
     html! {
         (parts::table("Workers", ["Name", "Host", "State", "Slots", "Cores", "Memory", "GPUs", "Market"], rows))
-        @if workers.len() > WORKERS_MAX { p.muted { (parts::sentence(&format!("`cluster workers` lists all {}.", workers.len()))) } }
+        @if workers.len() > WORKERS_MAX { p.muted { (parts::sentence(&format!("`cluster workers --all` lists all {}.", workers.len()))) } }
     }
 }

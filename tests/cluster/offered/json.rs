@@ -217,6 +217,7 @@ impl Fields<'_> {
         self.run("console", "");
         self.run("invite", "");
         self.run("workers", "");
+        self.run("workers", "--all");
         self.run("drain", "w1");
         eventually("the worker to say why it leaves", || {
             self.start("workers", "").finish().stdout.contains("\"reason\"").then_some(())
@@ -235,6 +236,9 @@ impl Fields<'_> {
         self.run("user add", "ada --administrator");
         self.run("user set", "ada --title Ada");
         self.run("user list", "");
+        self.run("team export", "");
+        fs::write(self.folder.join("team.toml"), "[users.ann]").expect("written");
+        self.run("team apply", "team.toml --dry-run");
         let key = self.run("key create", "--user ada").last_json();
         self.run("key list", "");
         self.run("roles close", "s3://backups/monday");

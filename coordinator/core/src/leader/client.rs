@@ -141,6 +141,7 @@ impl Leader {
                 self.drain(draft, records, &worker, deadline)
             }
             Command::Undrain { worker } => self.undrain(draft, records, &worker),
+            Command::ForgetWorker { worker } => self.forget_worker(draft, &worker),
             Command::Log(log) => self.log(draft, records, &origin, log),
             Command::Measure { runs } => self.measure(draft, records, runs),
             Command::Experiment(edit) => self.edit_experiment(draft, records, &origin, edit),
@@ -154,6 +155,7 @@ impl Leader {
             | Command::Whoami
             | Command::Seal { .. }
             | Command::Workers
+            | Command::AllWorkers
             | Command::Queue
             | Command::Cost { .. }
             | Command::Cleanup { .. }

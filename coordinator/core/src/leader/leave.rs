@@ -80,6 +80,11 @@ impl Leave {
         self.said.as_ref().is_some_and(|said| said.scope == LeaveScope::Ends)
     }
 
+    /// Whether the worker has said that it ends or drains, so that its absence is no surprise.
+    pub(super) fn is_announced(&self) -> bool {
+        self.said.as_ref().is_some_and(|said| said.scope != LeaveScope::Avoided)
+    }
+
     /// The reason that the worker gave, or "".
     pub(super) fn cause(&self) -> &str {
         self.said.as_ref().map_or("", |said| &said.cause)
@@ -273,6 +278,8 @@ impl Leader {
             }
             WorkerState::Attached
             | WorkerState::Away
+            | WorkerState::Lost
+            | WorkerState::Left
             | WorkerState::Checking
             | WorkerState::Unhealthy => {
                 draft.because(format!("worker `{name}` is not drained"));

@@ -1,4 +1,4 @@
-//! Workers: sessions, leases and what each of them runs. Nothing of it is recorded.
+//! Workers: sessions, leases and what each of them runs. Only `roster.rs` records something of it.
 //!
 //! The list of tasks in a worker's hello is the truth about what runs on it. A worker that sends nothing for
 //! the time of its lease is lost: its tasks count as ended, and if it comes back with them they are killed.
@@ -139,7 +139,7 @@ pub(super) struct Worker {
     pub(super) incarnation: u64,
     pub(super) session: Option<SessionId>,
     /// When it last sent something.
-    heard: Millis,
+    pub(super) heard: Millis,
     /// How often since then this leader was paused.
     excused: u32,
     /// Its lease ran out, or it left without tasks. It has no tasks then.
@@ -556,26 +556,38 @@ impl Leader {
             *used.entry(&place.worker).or_default() += u32::from(!is_apart);
         }
         let view = |(name, worker): (&Name, &Worker)| {
-            let (state, reason) = worker.state();
-            let in_slots =
-                worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
-            WorkerView {
-                name: name.clone(),
-                host: worker.host.clone(),
-                slots: worker.slots,
-                resources: HostResources::clone(&worker.resources),
-                used: used.get(name).map_or(0, |used| *used) + in_slots.count() as u32,
-                attached: worker.session.is_some(),
-                state,
-                reason,
-                lease_ms: match worker.is_lost {
-                    true => 0,
-                    false => self.options.lease_ms.saturating_sub(now.since(worker.heard)),
-                },
-                price: worker.price,
-                tasks: worker.tasks.keys().map(ToString::to_string).collect(),
-            }
+            self.view_of(name, worker, used.get(name).map_or(0, |used| *used), now)
         };
         self.workers.iter().map(view).collect()
+    }
+
+    /// `unstarted`: the slots of tasks that it has not been told of.
+    pub(super) fn view_of(
+        &self,
+        name: &Name,
+        worker: &Worker,
+        unstarted: u32,
+        now: Millis,
+    ) -> WorkerView {
+        let (state, reason) = worker.state();
+        let in_slots =
+            worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
+        WorkerView {
+            name: name.clone(),
+            host: worker.host.clone(),
+            slots: worker.slots,
+            resources: HostResources::clone(&worker.resources),
+            used: unstarted + in_slots.count() as u32,
+            attached: worker.session.is_some(),
+            state,
+            reason,
+            lease_ms: match worker.is_lost {
+                true => 0,
+                false => self.options.lease_ms.saturating_sub(now.since(worker.heard)),
+            },
+            last_seen_ms: None,
+            price: worker.price,
+            tasks: worker.tasks.keys().map(ToString::to_string).collect(),
+        }
     }
 }

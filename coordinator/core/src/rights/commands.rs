@@ -49,6 +49,7 @@ impl Rights {
             | Command::Query(_)
             | Command::Flight { .. }
             | Command::Workers
+            | Command::AllWorkers
             | Command::Queue
             | Command::Cost { .. }
             | Command::Whoami => whole(Action::Enter),

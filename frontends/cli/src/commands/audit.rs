@@ -1,5 +1,9 @@
 //! `cluster audit` and `cluster renew-key`.
 
+mod follow;
+
+use std::path::PathBuf;
+
 use api::ExitClass;
 use api::audit::{Entry, Event, Outcome, Page, Search, Who};
 use api::protocol::command::Command;
@@ -8,9 +12,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 use store::Store;
 
+use self::follow::Follower;
 use super::logs::{Until, parse_time};
 use crate::args::Global;
-use crate::context::Access;
+use crate::context::{Access, connect};
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
@@ -46,8 +51,14 @@ pub struct Audit {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
+    /// Then keep printing new entries, also across changes of the leader.
+    #[arg(long, short, conflicts_with = "until")]
+    follow: bool,
+    /// Print all entries that earlier calls with this file have not printed, and note the last one in it.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["until", "limit"])]
+    cursor: Option<PathBuf>,
     /// Check that no entry of the whole log was changed or removed.
-    #[arg(long, conflicts_with_all = ["text", "user", "action", "target", "outcome", "since", "until", "limit"])]
+    #[arg(long, conflicts_with_all = ["text", "user", "action", "target", "outcome", "since", "until", "limit", "follow", "cursor"])]
     verify: bool,
 }
 
@@ -57,8 +68,9 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         return Err(CliError::usage("--since must be earlier than --until"));
     }
     // The project may have been removed.
-    let client = Reader::find(&Global { project: None, ..global.clone() }).await?;
+    let whole = Global { project: None, ..global.clone() };
     if args.verify {
+        let client = Reader::find(&whole).await?;
         let Page { head, problems, entries: notes, .. } = client.audit(None).await?;
         let note = |Entry { event, .. }: &Entry| format!("`{}`: {}", event.target, event.detail);
         let notes: Vec<String> = notes.iter().rev().map(note).collect();
@@ -89,9 +101,33 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         since_ms: args.since.unwrap_or(0),
         until_ms,
         before: None,
+        after: None,
         // One more tells whether there are older ones.
         limit: limit + 1,
     };
+    let print = |entry: &Entry| {
+        if search.matches(entry) {
+            output::result(global, entry, &output::cell(&row(entry).join("  ")));
+        }
+    };
+    if args.follow {
+        // A reader would keep a stopped cluster from starting.
+        let client = connect(&whole).await?;
+        if let Some(cursor) = &args.cursor {
+            return Follower::at(&client, cursor)?.follow(print).await;
+        }
+        let newest =
+            client.audit(Some(Search { limit: 1, ..Search::default() })).await?.entries.pop();
+        let before = Some(newest.as_ref().map_or(0, |it| it.number) + 1);
+        let past = client.audit(Some(Search { before, limit, ..search.clone() })).await?;
+        past.entries.iter().rev().for_each(print);
+        check(&past.problems)?;
+        return Follower::after(&client, newest).follow(print).await;
+    }
+    let client = Reader::find(&whole).await?;
+    if let Some(cursor) = &args.cursor {
+        return Follower::at(&client, cursor)?.catch_up(print).await;
+    }
     let Page { mut entries, problems, .. } = client.audit(Some(search)).await?;
     if entries.len() > limit {
         eprintln!("older entries match, too: raise --limit, or use --until");

@@ -87,7 +87,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Work as a team",
         everyday: &[],
-        others: "user project key roles audit",
+        others: "user project team key roles audit",
         example: "project add vision",
     },
     Group {

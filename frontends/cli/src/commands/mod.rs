@@ -230,7 +230,7 @@ pub enum Command {
     /// Show what the rules for old runs and models would delete or move. With flags, it tries other rules. It changes nothing.
     Cleanup(args::CleanupFlags),
     /// List workers.
-    Workers,
+    Workers(workers::Workers),
     /// Move tasks off a worker and schedule no new ones on it. A job for which no other worker has
     /// room saves a checkpoint and waits.
     Drain(args::Drain),
@@ -321,6 +321,9 @@ pub enum Command {
     /// Add projects, and give them buckets, folders and limits.
     #[command(subcommand)]
     Project(team::project::ProjectCommand),
+    /// Keep users, projects and quotas in a file.
+    #[command(subcommand)]
+    Team(team::file::TeamCommand),
     /// Create and revoke the keys of users and programs.
     #[command(subcommand)]
     Key(team::key::KeyCommand),
@@ -450,7 +453,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Cost(args) => spending::cost(global, args).await,
         Command::Cleanup(args) => spending::cleanup(global, &args).await,
         Command::Capacity(args) => capacity::run(global, &args).await,
-        Command::Workers => workers::list(global).await,
+        Command::Workers(args) => workers::list(global, args).await,
         Command::Drain(args) => workers::drain(global, &args).await,
         Command::Undrain(args) => workers::undrain(global, &args).await,
         Command::Audit(args) => audit::audit(global, args).await,
@@ -490,6 +493,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Whoami => login::whoami(global).await,
         Command::User(command) => team::user::execute(global, command).await,
         Command::Project(command) => team::project::execute(global, command).await,
+        Command::Team(command) => team::file::execute(global, command).await,
         Command::Key(command) => team::key::execute(global, command).await,
         Command::Roles(command) => team::roles(global, command).await,
         Command::Certs(args) => certs::create(global, &args),

@@ -1,5 +1,6 @@
 //! The commands that manage a team: `cluster user`, `project`, `key` and `roles`.
 
+pub mod file;
 pub mod key;
 pub mod project;
 pub mod user;

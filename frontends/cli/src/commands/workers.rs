@@ -1,16 +1,36 @@
 //! Workers: `workers`, `drain`, `undrain`.
 
+use api::protocol::command::Command;
 use api::records::{WorkerState, WorkerView};
 use api::{Name, retired};
+use clap::Args;
 
 use crate::args::{Drain, Global, WorkerName};
 use crate::context::connect;
 use crate::error::Result;
 use crate::output;
 
+/// Arguments of `cluster workers`.
+#[derive(Debug, Args)]
+pub struct Workers {
+    /// Also list those that were lost or have left in the last 7 days, and when each was last seen.
+    #[arg(long, short)]
+    all: bool,
+    /// Take such a worker off the list, which also ends its alert.
+    #[arg(long, value_name = "WORKER", conflicts_with = "all")]
+    forget: Option<Name>,
+}
+
 /// `cluster workers`.
-pub async fn list(global: &Global) -> Result<()> {
-    let workers = connect(global).await?.workers().await?;
+pub async fn list(global: &Global, args: Workers) -> Result<()> {
+    let client = connect(global).await?;
+    if let Some(worker) = args.forget {
+        let name: String = client.execute(&Command::ForgetWorker { worker }).await?;
+        let text = format!("worker `{name}` is no longer listed");
+        output::result(global, &serde_json::json!({ "name": name }), &text);
+        return Ok(());
+    }
+    let workers = if args.all { client.all_workers().await? } else { client.workers().await? };
     if global.json {
         workers.iter().for_each(|one| output::json(&retired::worker(one)));
         return Ok(());
@@ -26,10 +46,12 @@ pub async fn list(global: &Global) -> Result<()> {
             worker.tasks.join(" "),
             worker.reason.clone(),
         ];
+        row.extend(args.all.then(|| worker.last_seen_ms.map_or("-".into(), output::ago)));
         row.extend(has_labels.then(|| Vec::from_iter(labels).join(" ")));
         row
     };
     let mut header = vec!["name", "host", "state", "slots used", "tasks", "reason"];
+    header.extend(args.all.then_some("last seen"));
     header.extend(has_labels.then_some("labels"));
     output::list(global, &workers, &header, row, "no workers");
     Ok(())

@@ -52,6 +52,28 @@ pub struct ProjectSpec {
     pub cleanup: Rules,
 }
 
+impl ProjectSpec {
+    /// Checks the values, for a cluster with this store.
+    pub fn check(&self, store: &str) -> Result<(), String> {
+        let bytes = json!(self).to_string().len();
+        if bytes > SPEC_BYTES_MAX {
+            return Err(format!("it has {bytes} bytes, expected at most {SPEC_BYTES_MAX}"));
+        }
+        let is_unfit = |folder: &&PathBuf| {
+            folder.is_relative() || folder.components().any(|part| part == Component::ParentDir)
+        };
+        if let Some(folder) = self.folders.iter().find(is_unfit) {
+            let found = quoted(&folder.to_string_lossy());
+            return Err(format!(
+                "found the folder {found}, expected an absolute path without `..`"
+            ));
+        }
+        self.queue.check()?;
+        self.budget.check()?;
+        self.cleanup.check(store)
+    }
+}
+
 /// The input of [`SET_ASIDE`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Leftovers {
@@ -170,24 +192,7 @@ impl Kind for Project {
         if former.is_none() && view.records().count(Self::NAME) >= PROJECTS_MAX {
             return Err(invalid(format!("there are {PROJECTS_MAX} projects already")));
         }
-        let bytes = json!(spec).to_string().len();
-        if bytes > SPEC_BYTES_MAX {
-            return Err(invalid(format!(
-                "it has {bytes} bytes, expected at most {SPEC_BYTES_MAX}"
-            )));
-        }
-        let is_unfit = |folder: &&PathBuf| {
-            folder.is_relative() || folder.components().any(|part| part == Component::ParentDir)
-        };
-        if let Some(folder) = spec.folders.iter().find(is_unfit) {
-            let found = quoted(&folder.to_string_lossy());
-            return Err(invalid(format!(
-                "found the folder {found}, expected an absolute path without `..`"
-            )));
-        }
-        spec.queue.check().map_err(invalid)?;
-        spec.budget.check().map_err(invalid)?;
-        spec.cleanup.check(view.store).map_err(invalid)?;
+        spec.check(view.store).map_err(invalid)?;
         record.project = stored_project(&record.id);
         Ok(())
     }

@@ -86,19 +86,29 @@ impl Settings {
     async fn take_buckets(&self, client: &ClusterClient) -> Result<()> {
         for bucket in &self.bucket {
             let bucket = bucket.trim_start_matches("s3://").trim_end_matches('/');
-            match client.record::<Bucket>(bucket).await {
-                Ok(known) if known.project() == self.name.as_str() => continue,
-                Ok(known) => {
-                    client.delete(Bucket::NAME, bucket).await?;
-                    eprintln!("note: project `{}` loses the bucket `{bucket}`", known.project());
-                }
-                Err(ClientError::NotFound(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-            client.in_project(self.name.as_str()).applied::<Bucket>(team::claim(bucket)).await?;
+            take_bucket(client, &self.name, bucket).await?;
         }
         Ok(())
     }
+}
+
+/// Gives a bucket to a project, also if another one has it.
+pub(super) async fn take_bucket(
+    client: &ClusterClient,
+    project: &Name,
+    bucket: &str,
+) -> Result<()> {
+    match client.record::<Bucket>(bucket).await {
+        Ok(known) if known.project() == project.as_str() => return Ok(()),
+        Ok(known) => {
+            client.delete(Bucket::NAME, bucket).await?;
+            eprintln!("note: project `{}` loses the bucket `{bucket}`", known.project());
+        }
+        Err(ClientError::NotFound(_)) => {}
+        Err(error) => return Err(error.into()),
+    }
+    client.in_project(project.as_str()).applied::<Bucket>(team::claim(bucket)).await?;
+    Ok(())
 }
 
 fn buckets_of<'a>(name: &str, buckets: &'a [RecordOf<Bucket>]) -> Vec<&'a str> {
