@@ -62,6 +62,7 @@ impl From<&Caller> for Who {
         let (key, job) = match &caller.proof {
             Proof::Token => ("token".to_owned(), String::new()),
             Proof::Key(id) => (id.clone(), String::new()),
+            Proof::Worker(name) => (format!("worker-{name}"), String::new()),
             Proof::Job(task) => (String::new(), task.workload.to_string()),
             _ => Default::default(),
         };

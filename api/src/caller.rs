@@ -25,6 +25,9 @@ pub struct Caller {
     pub front: Front,
     /// Where it has come from.
     pub address: Option<IpAddr>,
+    /// For a job: the identity of the worker that got its credentials, which end with it. Empty: that has the token.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub worker: String,
 }
 
 /// What a caller has shown.
@@ -47,6 +50,8 @@ pub enum Proof {
     Job(TaskId),
     /// The leader works for a record of the chosen project.
     Leader,
+    /// The key of the worker with this name. It can only ask whether a workload has ended.
+    Worker(crate::ids::Name),
 }
 
 /// Where a request arrives.

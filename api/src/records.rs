@@ -624,4 +624,7 @@ pub struct WorkerView {
     pub price: HostPrice,
     /// Its tasks.
     pub tasks: Vec<String>,
+    /// Whether it has its own certificate and key, instead of the cluster's token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_identity: bool,
 }

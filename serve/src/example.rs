@@ -132,6 +132,7 @@ pub(crate) async fn check(
             *request.method_mut() = Method::POST;
             *request.uri_mut() = Uri::from_static("/invocations");
             *request.headers_mut() = headers.clone();
+            gateway::mark_as_own(request.headers_mut());
             request
         };
         let answer = async {

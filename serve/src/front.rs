@@ -88,9 +88,6 @@ impl Front {
         if let Some(capture) = self.capture {
             router = router.layer(from_fn_with_state(capture, capture::layer));
         }
-        if let Some(secret) = &self.secret {
-            router = router.merge(example::show(self.examples, secret));
-        }
         if let Some(endpoint) = self.endpoint {
             let edge = from_fn_with_state(Arc::new((endpoint, self.targets)), edge::surround);
             if let Some((workload, store)) = self.queues {
@@ -98,6 +95,13 @@ impl Front {
                 router = router.merge(queued::routes(workload, store, model));
             }
             router = router.layer(edge);
+        }
+        if self.limits.tls.is_some() {
+            router = router.layer(axum::middleware::from_fn(gateway::refuse_workers));
+        }
+        // Other replicas ask for it with the certificate of their worker, and a secret.
+        if let Some(secret) = &self.secret {
+            router = router.merge(example::show(self.examples, secret));
         }
         let serving = gateway::serve(self.listener, router, self.limits, self.stopping.clone());
         let mut serving = std::pin::pin!(serving);

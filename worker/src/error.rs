@@ -17,6 +17,12 @@ pub enum WorkerError {
         /// The coordinator's message.
         reason: String,
     },
+    /// The cluster does not accept the identity of this worker.
+    #[error("the cluster refused this worker: {reason}")]
+    Identity {
+        /// The coordinator's message.
+        reason: String,
+    },
     /// Another worker uses the folder.
     #[error(
         "another worker uses the folder `{}`: stop it, or choose another folder for this one",

@@ -10,6 +10,7 @@
 
 #![deny(unsafe_code)]
 
+mod credentials;
 mod error;
 mod exec;
 mod host;

@@ -12,9 +12,10 @@ use api::Address;
 use api::config::TlsSection;
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{CoordinatorFrame, WorkerFrame};
-use api::protocol::connect::{LEADER_KEY, Link, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::connect::{LEADER_KEY, Link, REVOKED_KEY, TOKEN_KEY, endpoint, token_metadata};
 use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
+use store::{SigningKeys, WorkerKey, task_secrets};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -25,6 +26,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, error, info, warn};
 
+use crate::credentials::Credentials;
 use crate::error::WorkerError;
 use crate::host::examine::Examiner;
 use crate::offload::Host;
@@ -62,6 +64,7 @@ const ENVELOPE_BYTES: usize = 64 << 10;
 pub(crate) struct SessionOptions {
     /// The first message of each connection. The present tasks are added.
     pub(crate) hello: WorkerHello,
+    pub(crate) credentials: Credentials,
     /// The coordinators.
     pub(crate) coordinators: AddressBook,
     pub(crate) tls: TlsSection,
@@ -77,6 +80,10 @@ enum Ended {
     Elsewhere(Address),
     /// The coordinator refuses this worker.
     Denied(String),
+    /// The leader does not know its identity.
+    Revoked(String),
+    /// It has another token, key or certificate to show.
+    Renewed,
     /// Anything else. Another attempt may succeed.
     Lost(String),
 }
@@ -141,8 +148,17 @@ impl Session {
             }
             match ended {
                 Ended::Stopped => return Ok(()),
+                Ended::Revoked(reason) => return Err(WorkerError::Identity { reason }),
+                Ended::Renewed => {
+                    info!("connecting again, because its token, key or certificate was replaced");
+                    hint = Some(address);
+                    continue;
+                }
                 Ended::Denied(reason) if !self.was_welcome => {
-                    return Err(WorkerError::Denied { reason });
+                    return Err(match WorkerKey::parse(self.options.credentials.secret.reveal()) {
+                        Some(_) => WorkerError::Identity { reason },
+                        None => WorkerError::Denied { reason },
+                    });
                 }
                 Ended::Denied(reason) => {
                     // Perhaps only this coordinator has a wrong file. The tasks must not end
@@ -186,6 +202,9 @@ impl Session {
         welcomed: &mut bool,
         stop: &CancellationToken,
     ) -> Ended {
+        self.options.credentials.follow();
+        let secret = &self.options.credentials.secret;
+        (self.options.hello.token, self.options.host.token) = (secret.clone(), secret.clone());
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE);
         let opened = timeout(WELCOME_TIMEOUT, self.open(address, &frames, outbound)).await;
         let late = || Ended::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
@@ -264,8 +283,20 @@ impl Session {
         }
     }
 
+    /// A leader of an earlier release sends no secrets. It accepts only workers that have the token.
+    fn with_secrets(&self, mut message: CoordinatorMessage) -> CoordinatorMessage {
+        if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message
+            && secrets.is_none()
+        {
+            let keys = SigningKeys::of_token(self.options.credentials.secret.clone());
+            let project = tenant.as_ref().map(|it| it.project.as_str());
+            *secrets = Some(Box::new(task_secrets(&keys, task, assignment, 0, project, "")));
+        }
+        message
+    }
+
     async fn converse(
-        &self,
+        &mut self,
         mut inbound: Streaming<CoordinatorFrame>,
         frames: mpsc::Sender<WorkerFrame>,
         heartbeat: Duration,
@@ -309,7 +340,7 @@ impl Session {
                                 run.abort();
                             }
                         }
-                        Ok(message) => if self.orders.send(message).await.is_err() {
+                        Ok(message) => if self.orders.send(self.with_secrets(message)).await.is_err() {
                             return Ended::Stopped;
                         },
                         Err(ended) => return ended,
@@ -336,6 +367,9 @@ impl Session {
                     }
                 }
                 _ = beats.tick() => {
+                    if self.options.credentials.follow() {
+                        return Ended::Renewed;
+                    }
                     let waits = self.ledger.awaits_acknowledgement();
                     if waits && acknowledged.elapsed() > ACKNOWLEDGE_TIMEOUT {
                         let seconds = ACKNOWLEDGE_TIMEOUT.as_secs();
@@ -362,6 +396,9 @@ fn decode(frame: &CoordinatorFrame) -> Result<CoordinatorMessage, Ended> {
 fn refused(status: Status) -> Ended {
     let leader = || status.metadata().get(LEADER_KEY)?.to_str().ok()?.parse().ok();
     match status.code() {
+        _ if status.metadata().contains_key(REVOKED_KEY) => {
+            Ended::Revoked(status.message().to_owned())
+        }
         Code::Unauthenticated | Code::PermissionDenied => {
             Ended::Denied(status.message().to_owned())
         }

@@ -14,16 +14,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::protocol::session::Assignment;
+use api::protocol::session::{Assignment, TaskSecrets};
 use api::protocol::tenant::{Reach, Tenant};
-use api::records::DEFAULT_PROJECT;
 use api::records::place;
 use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, SEARCH_PATHS};
 use api::{Secret, TaskId};
 use nix::unistd::geteuid;
 use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE};
 use store::buckets::default_uri;
-use store::{Credential, Identity, open_secret};
+use store::{Credential, Identity};
 
 use self::acting::Acting;
 use self::jail::Jail;
@@ -91,6 +90,7 @@ impl Tenancy {
         tenant: Tenant,
         task: &TaskId,
         assignment: &Assignment,
+        given: &TaskSecrets,
         shared: &Surroundings,
     ) -> Self {
         let store = shared.store.uri.strip_prefix("file://").map(Path::new);
@@ -110,7 +110,10 @@ impl Tenancy {
             reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
             jail,
             paths: paths::of_assignment(assignment, store),
-            credential: Credential::of_task(&shared.token, task),
+            credential: Credential {
+                id: given.credential_id.clone(),
+                secret: given.credential.clone(),
+            },
             url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
         }
     }
@@ -226,51 +229,10 @@ pub(crate) fn is_replaced(spec: &CommandSpec, name: &str) -> bool {
     spec.request.is_some() && FORMER_SECRETS.contains(&name)
 }
 
-/// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs. Any other
-/// belongs to the default project. `project`: that of the command, if roles are on.
-pub(crate) fn open_for(
-    project: Option<&str>,
-    token: &Secret,
-    name: &str,
-    sealed: &str,
-) -> Option<String> {
-    // The key of a webhook is for the leader only.
-    let value = open_secret(token, name, sealed).filter(|_| !name.starts_with("webhook "))?;
-    match value.reveal().strip_prefix('\0').and_then(|rest| rest.split_once('\0')) {
-        Some((own, value)) => project.is_none_or(|it| it == own).then(|| value.to_owned()),
-        // SageMaker's API and analyses pass the region in this way.
-        None if REGIONS.contains(&name) => Some(value.reveal().to_owned()),
-        None => project.is_none_or(|it| it == DEFAULT_PROJECT).then(|| value.reveal().to_owned()),
-    }
-}
-
 fn is_inherited(name: &str) -> bool {
     let mut names = INHERITED.iter().chain(&SEARCH_PATHS).chain(&ACTIVE_ENVIRONMENT);
     names.any(|known| known.eq_ignore_ascii_case(name))
         || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with("_DISABLE_TELEMETRY")
         || name == api::outside::OFFLINE_VARIABLE
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_secret_that_is_copied_to_another_project_stays_closed() {
-        let token = Secret::new("token");
-        for (name, value, project, expected) in [
-            ("A", "\0b\0x", Some("b"), Some("x")),
-            ("A", "\0b\0x", Some("a"), None),
-            ("A", "\0b\0x", None, Some("x")),
-            ("A", "x", Some("a"), None),
-            ("A", "x", Some("default"), Some("x")),
-            ("A", "x", None, Some("x")),
-            ("AWS_REGION", "x", Some("a"), Some("x")),
-            ("webhook http://host", "x", Some("a"), None),
-        ] {
-            let sealed = store::seal_secret(&token, name, &Secret::new(value)).expect("sealed");
-            assert_eq!(open_for(project, &token, name, &sealed).as_deref(), expected, "{value:?}");
-        }
-    }
 }

@@ -21,7 +21,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use gateway::{ConnectionLimits, drop_hop_headers};
 use serde_json::json;
-use store::Identity;
+use store::{Identity, open_secret, seal_secret};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,8 @@ use tonic::codegen::Service;
 
 pub(crate) use self::logged::Watched;
 
+/// The name with which the credentials of the cluster are encrypted.
+const ENCLOSED: &str = "tracking";
 /// Connections of programs at the same time.
 const CONNECTIONS_MAX: usize = 256;
 /// How long a request waits for a leader. MLflow's clients then repeat it for some minutes.
@@ -47,13 +49,13 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) async fn open(token: Secret) -> io::Result<Self> {
+    pub(crate) async fn open() -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let url = format!("http://{}", listener.local_addr()?);
         let (leader, known) = watch::channel(None);
         let secret = Secret::new(random_hex::<32>().map_err(io::Error::other)?);
         let watched = Watched::default();
-        let shared = Shared { known, secret: secret.clone(), token, watched: watched.clone() };
+        let shared = Shared { known, secret: secret.clone(), watched: watched.clone() };
         let router = Router::new().fallback(pass_on).with_state(shared);
         let limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
         let serving = gateway::serve(listener, router, limits, CancellationToken::new());
@@ -66,8 +68,6 @@ impl Relay {
 struct Shared {
     known: watch::Receiver<Option<Link>>,
     secret: Secret,
-    /// The cluster's token.
-    token: Secret,
     watched: Watched,
 }
 
@@ -75,11 +75,16 @@ impl Shared {
     /// The cluster's credentials for those of a program. `None`: the leader judges what was sent.
     fn exchange(&self, request: &Request) -> Option<(HeaderValue, Identity)> {
         let sent = request.headers().get(header::AUTHORIZATION)?.to_str().ok()?;
-        let identity = Identity::of(&self.secret, sent.strip_prefix("Bearer ")?)?;
-        let mut variables = identity.variables(&self.token, "").into_iter();
-        let (_, credentials) = variables.find(|(name, _)| *name == Identity::TOKEN_VARIABLE)?;
-        Some((format!("Bearer {credentials}").parse().ok()?, identity))
+        let (own, enclosed) = sent.strip_prefix("Bearer ")?.rsplit_once('.')?;
+        let credentials = open_secret(&self.secret, ENCLOSED, enclosed)?;
+        let identity = Identity::of(&self.secret, own)?;
+        Some((format!("Bearer {}", credentials.reveal()).parse().ok()?, identity))
     }
+}
+
+/// The credentials of a program: its `own`, and those of the cluster in encrypted form. So the port keeps no state.
+pub(crate) fn enclose(secret: &Secret, own: &str, credentials: &Secret) -> String {
+    format!("{own}.{}", seal_secret(secret, ENCLOSED, credentials).unwrap_or_default())
 }
 
 async fn pass_on(State(mut shared): State<Shared>, mut request: Request) -> Response {

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::credentials::Credentials;
 use crate::error::WorkerError;
 use crate::host::cgroup::ControlGroups;
 use crate::host::examine::Examiner;
@@ -75,7 +76,7 @@ pub struct WorkerOptions {
     pub endpoint_slots: u32,
     /// Coordinators to try in turn. Any of them knows the leader.
     pub coordinators: Vec<Address>,
-    /// The cluster token.
+    /// The cluster's token, or this worker's own key.
     pub token: Secret,
     /// The cluster binary, started as `rank` and `replica`.
     pub program: PathBuf,
@@ -143,7 +144,7 @@ impl Worker {
         let numbers = Numbers { name, slots, resources: resources.clone(), ledger: ledger.clone() };
         let _exposed = numbers.expose(config, &options.token).await?;
         let control_groups = open_control_groups(&folder).await?;
-        let relay = Relay::open(options.token.clone()).await.map_err(|error| {
+        let relay = Relay::open().await.map_err(|error| {
             WorkerError::Options(format!("cannot open a port on 127.0.0.1 for MLflow: {error}"))
         })?;
         let access = Access::new(&options).with_tunnel(relay.leader.subscribe()).await;
@@ -163,7 +164,6 @@ impl Worker {
             data: DataPlane::of(config),
             store: store_for_ranks(config.store.clone(), uri),
             serve: config.serve.clone(),
-            token: options.token.clone(),
             access,
             tracking_url: relay.url.clone(),
             tracking_secret: relay.secret.clone(),
@@ -248,7 +248,8 @@ fn session_options(
     let coordinators = AddressBook::new(&options.config.cluster.dir, &options.coordinators);
     let host =
         Host::new(&options.config, &options.dir, options.program.clone(), options.token.clone());
-    Ok(SessionOptions { hello, coordinators, host, tls: options.config.tls.clone() })
+    let credentials = Credentials::new(options.token.clone(), &options.config);
+    Ok(SessionOptions { hello, credentials, coordinators, host, tls: options.config.tls.clone() })
 }
 
 /// A started worker.
@@ -301,8 +302,7 @@ impl Running {
                     deadline = Some(Instant::now() + KILL_INTERVAL);
                 }
                 ended = &mut session, if result.is_ok() => {
-                    // The cluster has refused this worker. That happens only at the start, so no
-                    // task runs.
+                    // The cluster has refused this worker. That happens at the start, or when it is revoked.
                     result = match ended {
                         Ok(Err(error)) => Err(error),
                         Ok(Ok(())) => Err(WorkerError::Bug("its session ended".into())),

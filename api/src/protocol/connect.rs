@@ -1,13 +1,13 @@
 //! Connections between the processes of a cluster: certificates and the cluster token.
 //!
-//! All certificates of a cluster have the DNS name [`CERTIFICATE_NAME`], so that they are valid for any
-//! address. With TLS, both sides must have a certificate of the cluster's authority.
+//! Certificates have the DNS name [`CERTIFICATE_NAME`], so that they are valid for any address. A worker's own
+//! has only [`WORKER_NAME`], so nobody takes it for a coordinator. With TLS, both sides must have a certificate of the cluster's authority.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use api_tls::CERTIFICATE_NAME;
+pub use api_tls::{CERTIFICATE_NAME, WORKER_NAME};
 use api_tls::{Renewed, TlsError, read_file};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -25,6 +25,8 @@ pub const LEADER_KEY: &str = "cohort-leader";
 /// The gRPC metadata key that is set if no majority of the coordinators answers. Trying again does not
 /// help until more coordinators run.
 pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
+/// The gRPC metadata key that is set if the leader does not know the identity of a worker.
+pub const REVOKED_KEY: &str = "cohort-revoked";
 /// The header with the id of a request, in every answer over HTTP or gRPC.
 pub const REQUEST_ID_KEY: &str = "x-cohort-request-id";
 

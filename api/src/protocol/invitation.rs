@@ -15,7 +15,7 @@ use crate::ids::Secret;
 pub const EXPIRY: &str = "invitation";
 
 /// What a new host needs to reach the coordinators. Its text is one word. It must be kept secret: until it expires,
-/// whoever has it can join and gets the cluster's token.
+/// whoever has it can join. While roles are off, that yields the cluster's token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Invitation {
     /// The coordinators.
@@ -24,16 +24,19 @@ pub struct Invitation {
     pub tls: Option<[Secret; 3]>,
     /// When it expires, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    /// The same, encrypted with the cluster's token.
+    /// The same, encrypted with the cluster's token. If its uses are counted, a space and the id of its record follow.
     pub pass: Secret,
 }
 
 /// What a new host gets for a valid invitation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WorkerSettings {
-    /// The cluster's token.
+    /// The cluster's token. Empty: the worker has an identity, and uses its own key.
     pub token: Secret,
-    /// The contents of the coordinator's files `tls.ca`, `tls.certificate` and `tls.key`. All hosts can use the same.
+    /// The JSON of its own certificate and key, encrypted with the pass of the invitation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed_tls: Option<String>,
+    /// The contents of the coordinator's files `tls.ca`, `tls.certificate` and `tls.key`, if it gets the token.
     pub tls: Option<[Secret; 3]>,
     /// The settings of the coordinator.
     pub config: ClusterConfig,

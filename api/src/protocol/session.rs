@@ -2,6 +2,7 @@
 
 mod assignment;
 mod rank;
+mod secrets;
 
 use std::net::SocketAddr;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::assignment::{Assignment, Regroup, ServeAssignment, TrainAssignment};
 pub use self::rank::{FLIGHT_LAST, RankLine, RankOrder, RankReport, StopCause};
+pub use self::secrets::TaskSecrets;
 use crate::diagnosis::flight::FlightLog;
 use crate::diagnosis::host::HostFacts;
 use crate::diagnosis::stacks::StackDump;
@@ -133,7 +135,7 @@ pub enum LeaveScope {
 pub struct WorkerHello {
     /// Must equal the coordinator's cluster id.
     pub cluster_id: String,
-    /// Must equal the coordinator's cluster token.
+    /// The cluster's token, or the key of this worker.
     pub token: Secret,
     /// The worker's name, unique in the cluster.
     pub name: Name,
@@ -284,6 +286,9 @@ pub enum CoordinatorMessage {
         /// Its project, if roles are on.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tenant: Option<Box<Tenant>>,
+        /// Absent: the leader is of an earlier release, and the worker derives them from the token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        secrets: Option<Box<TaskSecrets>>,
     },
     /// Pass an order to a running task.
     Deliver {

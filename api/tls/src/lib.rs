@@ -1,7 +1,7 @@
 //! The certificates of this host, for all connections that rustls encrypts.
 //!
-//! `cluster certs` makes them. Every host has a certificate of the cluster's authority. All of them
-//! have the same name, so a host can be reached by any address. New connections use the files as they are then.
+//! `cluster certs` makes them. Every host has a certificate of the cluster's authority. They have one of two
+//! names, so a host can be reached by any address. New connections use the files as they are then.
 
 #![forbid(unsafe_code)]
 
@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
@@ -29,8 +29,10 @@ use rustls::{
 pub use crate::renewed::Renewed;
 pub use crate::section::TlsSection;
 
-/// The DNS name in every certificate of a cluster.
+/// The DNS name in the certificates of the hosts that have the token.
 pub const CERTIFICATE_NAME: &str = "cohort";
+/// The only DNS name in the certificate of a worker that has its own identity.
+pub const WORKER_NAME: &str = "cohort-worker";
 /// Larger files are not PEM files.
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
@@ -101,12 +103,15 @@ pub struct Certificates {
     loaded: Arc<Renewed<Arc<Loaded>>>,
     /// Whether a listener refuses callers without a certificate.
     is_mandatory: bool,
+    /// Whether a client accepts a server with the certificate of a worker.
+    accepts_workers: bool,
 }
 
 impl Certificates {
     /// Reads the three files of `[tls]`, and again when they change. A client needs only `tls.ca`.
     pub fn load(tls: &TlsSection) -> Result<Self, TlsError> {
-        Ok(Self { loaded: Arc::new(Renewed::new(tls, Loaded::read)?), is_mandatory: true })
+        let loaded = Arc::new(Renewed::new(tls, Loaded::read)?);
+        Ok(Self { loaded, is_mandatory: true, accepts_workers: false })
     }
 
     /// The same from the contents of the files.
@@ -114,7 +119,7 @@ impl Certificates {
         let loaded = Loaded::parse(ca, Some((certificate, key)))?;
         let fixed = move |_: &TlsSection| Ok::<_, TlsError>(Arc::clone(&loaded));
         let loaded = Arc::new(Renewed::new(&TlsSection::default(), fixed)?);
-        Ok(Self { loaded, is_mandatory: true })
+        Ok(Self { loaded, is_mandatory: true, accepts_workers: false })
     }
 
     /// For connections to other hosts of the cluster. Both sides show their certificates.
@@ -126,6 +131,16 @@ impl Certificates {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.clone()))
             .with_client_cert_resolver(Arc::new(self.clone())))
+    }
+
+    /// The same for connections to ranks and replicas, which can have the certificate of a worker.
+    pub fn client_of_workers(&self) -> Result<ClientConfig, TlsError> {
+        Self { accepts_workers: true, ..self.clone() }.client()
+    }
+
+    /// This host's certificate.
+    pub fn certificate(&self) -> Option<CertificateDer<'static>> {
+        self.loaded.get().own.as_ref()?.cert.first().cloned()
     }
 
     /// For a listener that refuses callers without a certificate of the cluster's authority.
@@ -224,6 +239,8 @@ impl ServerCertVerifier for Certificates {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let worker = dns_name(WORKER_NAME);
+        let name = if self.accepts_workers && is_of_worker(shown) { &worker } else { name };
         self.loaded.get().servers.verify_server_cert(shown, chain, name, ocsp, now)
     }
 }
@@ -249,9 +266,20 @@ impl ClientCertVerifier for Certificates {
     }
 }
 
-/// The name in every certificate of the cluster.
+/// The name that clients ask for.
 pub fn member_name() -> ServerName<'static> {
-    ServerName::try_from(CERTIFICATE_NAME).expect("the name is a valid DNS name")
+    dns_name(CERTIFICATE_NAME)
+}
+
+fn dns_name(name: &'static str) -> ServerName<'static> {
+    ServerName::try_from(name).expect("the name is a valid DNS name")
+}
+
+/// Whether a certificate is marked as a worker's. That alone gives no right.
+pub fn is_of_worker(certificate: &CertificateDer<'_>) -> bool {
+    let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return false };
+    let has = |name| verify_server_name(&parsed, &dns_name(name)).is_ok();
+    has(WORKER_NAME) && !has(CERTIFICATE_NAME)
 }
 
 fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {

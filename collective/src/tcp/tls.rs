@@ -35,7 +35,7 @@ impl TlsMaterial {
     /// # Errors
     /// [`TlsError`] if they do not belong together.
     pub fn new(certificates: &Certificates) -> Result<Self, TlsError> {
-        let (client, mut server) = (certificates.client()?, certificates.server()?);
+        let (client, mut server) = (certificates.client_of_workers()?, certificates.server()?);
         // Connections are never resumed.
         server.send_tls13_tickets = 0;
         Ok(Self { client: Arc::new(client), server: Arc::new(server) })

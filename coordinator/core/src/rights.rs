@@ -129,6 +129,11 @@ impl Rights {
                 rights.take_roles(user.ok_or_else(gone)?.spec);
             }
             Proof::Job(task) => rights.take_job(records, task)?,
+            Proof::Worker(name) => {
+                return Err(Denied::because(format!(
+                    "this is the key of worker `{name}`, which can only run tasks: use the key of a user, with `cluster login`"
+                )));
+            }
         }
         let chosen = rights.caller.project.as_str();
         if !chosen.is_empty() && rights.endpoint.is_none() {
@@ -179,7 +184,10 @@ impl Rights {
     }
 
     fn take_job(&mut self, records: &Records, task: &TaskId) -> Result<(), Denied> {
-        let id = task.workload.as_str();
+        let (id, worker) = (task.workload.as_str(), &self.caller.worker);
+        if !worker.is_empty() && !team::WorkerIdentity::holds(records, worker) {
+            return Err(Denied::unknown("these credentials have ended: their worker was revoked"));
+        }
         let running = Spec::KINDS.into_iter().find_map(|kind| {
             let found: Workload<IgnoredAny> =
                 serde_json::from_slice(&records.get_live(kind, id)?.json).ok()?;
@@ -272,7 +280,8 @@ impl Rights {
             (Key::NAME, _) if self.user() == Some(record.owner.as_str()) => Ok(()),
             (Roles::NAME | Places::NAME, _) if reads => Ok(()),
             (KIND_EXPERIMENT, _) if reads && record.id == DEFAULT_EXPERIMENT => Ok(()),
-            (User::NAME | Key::NAME, _) | (_, None) => self.need(Role::Administrator, ""),
+            (User::NAME | Key::NAME | team::WorkerIdentity::NAME | team::Invitation::NAME, _)
+            | (_, None) => self.need(Role::Administrator, ""),
             (_, Some(known)) if !reads && known.is_for_administrators() => {
                 self.need(Role::Administrator, "")
             }
@@ -342,6 +351,8 @@ impl Rights {
             (User::NAME, "id", user.clone()),
             (Key::NAME, "user", user),
             (Project::NAME, "id", own()),
+            (team::WorkerIdentity::NAME, "id", Vec::new()),
+            (team::Invitation::NAME, "id", Vec::new()),
         ];
         for (kind, field, mut values) in shared {
             if query.kinds.iter().any(|listed| listed == kind) {

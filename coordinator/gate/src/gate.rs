@@ -120,6 +120,13 @@ impl Gate {
         self.0.keys.verify(text).map(|credential| credential.caller())
     }
 
+    /// The worker whose key this text is, unless it was revoked. It has no rights: a route must admit it by itself.
+    pub fn worker(&self, text: &str) -> Option<api::Name> {
+        let key = store::WorkerKey::parse(text)?;
+        let found = team::read::<team::WorkerIdentity>(&self.records(), key.worker.as_str())?;
+        found.spec.has_key(&key.hash).then_some(key.worker)
+    }
+
     /// This coordinator's records.
     pub fn records(&self) -> Arc<Records> {
         self.0.source.records()

@@ -193,7 +193,7 @@ fn project(records: &Records, transaction: &Transaction, subject: &RecordKey) ->
     }
     match subject.kind.as_str() {
         "project" => return Some(subject.id.clone()),
-        "user" | "key" | "roles" | "places" | api::records::KIND_WORKER => return None,
+        kind if team::SHARED.contains(&kind) || kind == api::records::KIND_WORKER => return None,
         _ => {}
     }
     let written = transaction.writes.iter().find_map(|write| match write {

@@ -65,6 +65,11 @@ impl Commands {
         }
         self.raft.confirm().await.map_err(|_| crate::rpc::status::leadership_lost())?;
         let (what, records) = (command.name(), self.raft.records());
+        if matches!(caller.proof, Proof::Worker(_))
+            && let Some(answer) = crate::rpc::identity::answer(&records, &command)
+        {
+            return answer;
+        }
         let rights = entrance.rights(&caller, what)?;
         // Before anything is done for it. The leader decides about changes again, with what is not committed yet.
         if let Err(Refusal::Denied(denied)) = rights.allow_command(&records, &command) {

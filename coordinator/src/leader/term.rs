@@ -11,7 +11,7 @@
 mod begin;
 mod effects;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +39,7 @@ use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Lead
 use crate::leader::secrets::GangSecrets;
 use crate::leader::tasks::Tasks;
 use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
+use crate::rpc::identity;
 use crate::rpc::reply::{get, listed, to_json};
 use crate::rpc::session_handle::SessionHandle;
 use crate::rpc::status::{KIND_REFUSAL, refused, remember, remembered};
@@ -229,6 +230,11 @@ impl Term {
         let has_written = match input {
             LeaderInput::Client(request) => self.answer(*request)?,
             LeaderInput::Attach { session, hello, sequence, handle } => {
+                // It may have been revoked since it connected.
+                if let Err(status) = identity::label(handle.claim.as_ref(), &self.records) {
+                    handle.close(status);
+                    return Ok(());
+                }
                 self.sessions.insert(session, handle);
                 let hello = Input::WorkerHello { session, hello: *hello };
                 self.decide_and_acknowledge(hello, session, sequence)?
@@ -297,7 +303,11 @@ impl Term {
             }
             LeaderInput::Workers { all, reply } => {
                 let list = if all { Leader::all_workers } else { Leader::workers };
-                return self.reply(reply, list(&self.leader, self.clock.now()));
+                let mut workers = list(&self.leader, self.clock.now());
+                let claims = self.sessions.values().filter_map(|it| it.claim.as_ref());
+                let own: BTreeSet<_> = claims.map(|claim| &claim.worker).collect();
+                workers.iter_mut().for_each(|it| it.has_identity = own.contains(&it.name));
+                return self.reply(reply, workers);
             }
         };
         if has_written { self.tick() } else { Ok(()) }
@@ -369,6 +379,7 @@ impl Term {
         }
         self.attempt = Attempt::of(&caller, &command).filter(|_| is_new);
         let is_deletion = matches!(command, Command::Delete { .. } | Command::ForgetWorker { .. });
+        let can_revoke = identity::can_revoke(&command);
         let mut has_written = false;
         // A repeated request is answered with the record of the first attempt.
         if self.records.outcome(&request_id).is_none() {
@@ -384,6 +395,12 @@ impl Term {
                 return Ok(decided.has_written);
             }
             has_written = decided.has_written;
+        }
+        if can_revoke {
+            self.then(|term| {
+                term.close_revoked();
+                Ok(())
+            })?;
         }
         let answer = match (self.records.outcome(&request_id), self.records.subject(&request_id)) {
             (_, Some(key)) if key.kind == KIND_REFUSAL => Err(remembered(key)),

@@ -28,6 +28,7 @@ use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
 
 use crate::raft_node::RaftHandle;
+use crate::rpc::identity::Claim;
 use crate::rpc::peers::FORWARDED_KEY;
 use crate::rpc::status::refused;
 use crate::rpc::token::{self, TokenCheck};
@@ -89,6 +90,10 @@ impl Entrance {
                 return Err(token::uncertified());
             }
             return Ok(Caller { user: named.user.chars().take(USER_CHARS_MAX).collect(), ..named });
+        }
+        if let Some(claim) = Claim::of(request) {
+            claim.check(&self.raft.records())?;
+            return Ok(Caller { proof: Proof::Worker(claim.worker), ..Caller::default() });
         }
         let text = shown.to_str().unwrap_or_default();
         match self.token.keys.verify(text).map(|it| it.caller()) {

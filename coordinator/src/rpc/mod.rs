@@ -8,6 +8,7 @@ pub(crate) mod event_stream;
 mod former;
 pub(crate) mod forward;
 mod hosts;
+pub(crate) mod identity;
 mod members;
 mod metrics;
 pub(crate) mod peers;

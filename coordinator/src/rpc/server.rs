@@ -18,14 +18,16 @@ use axum::http::{StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use gate::{Gate, KeysOnly};
-use gateway::{Certified, ConnectionLimits, Encrypted, bearer, coordinator_tls, is_for_aws};
+use gateway::{
+    Certified, ConnectionLimits, Encrypted, WorkerCertificate, bearer, coordinator_tls, is_for_aws,
+};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
+use tonic::service::{Interceptor, Routes};
 
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::coordinator_error::CoordinatorError;
@@ -40,6 +42,7 @@ use crate::rpc::cluster_service::ClusterService;
 use crate::rpc::enrolment::EnrolmentService;
 use crate::rpc::entrance::Entrance;
 use crate::rpc::forward::Forwarder;
+use crate::rpc::identity::Claim;
 use crate::rpc::peers::Peers;
 use crate::rpc::session::SessionService;
 use crate::rpc::token::{TokenCheck, uncertified};
@@ -106,7 +109,7 @@ impl Services {
             audit: self.audit.clone(),
             store_uri: config.store_uri(),
         };
-        let cluster = ClusterServer::new(ClusterService {
+        let service = Arc::new(ClusterService {
             entrance: entrance.clone(),
             forwarder: Forwarder {
                 leaderships: self.leaderships,
@@ -128,15 +131,27 @@ impl Services {
             logs: self.logs,
             hosts,
             http: self.http,
-        })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(REPLY_BYTES_MAX);
+        });
+        let cluster = ClusterServer::from_arc(Arc::clone(&service))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(REPLY_BYTES_MAX);
         let (keys, audit) = (self.token.keys.clone(), self.audit.clone());
-        let enrolment = EnrolmentService { keys, config: config.clone(), audit };
+        let enrolment = EnrolmentService { keys, config: config.clone(), audit, cluster: service };
+        let mut token = self.token;
+        let of_workers = move |request: tonic::Request<()>| match Claim::of(&request) {
+            // The leader checks it.
+            Some(_) => Ok(request),
+            None if request.extensions().get::<WorkerCertificate>().is_some() => {
+                Err(Status::unauthenticated(
+                    "the certificate of a worker needs its key: put that in cluster.token_file",
+                ))
+            }
+            None => token.call(request),
+        };
         // Raft checks the token itself, and enrolment an invitation.
         let routes = Routes::new(self.raft.into_server())
             .add_service(InterceptedService::new(cluster, entrance))
-            .add_service(InterceptedService::new(sessions, self.token))
+            .add_service(InterceptedService::new(sessions, of_workers))
             .add_service(EnrolmentServer::new(enrolment));
         let mut fronts = self.fronts;
         let others = move |request: Request| async move {
@@ -211,9 +226,15 @@ async fn note_refusal(
     response
 }
 
-/// Only the service for clients can be called without a certificate. Its entrance then asks for a key.
-async fn ask_for_certificate(request: Request, next: Next) -> Response {
-    let is_open = request.uri().path().starts_with("/cohort.v1.Cluster/");
+/// Only the service for clients can be called without a certificate. Its entrance then asks for a key. The certificate of a
+/// worker only leads to services that ask for more.
+async fn ask_for_certificate(mut request: Request, next: Next) -> Response {
+    let mut is_open = request.uri().path().starts_with("/cohort.v1.Cluster/");
+    if request.extensions().get::<WorkerCertificate>().is_some() {
+        let paths = ["/cohort.v1.WorkerSession/", "/cohort.v1.Enrolment/", "/api/"];
+        is_open |= paths.iter().any(|it| request.uri().path().starts_with(it));
+        request.extensions_mut().insert(KeysOnly);
+    }
     match is_open || request.extensions().get::<Certified>().is_some() {
         true => next.run(request).await,
         false => uncertified().into_http::<Body>().into_response(),

@@ -25,6 +25,7 @@ use crate::flight::{Answer, Questions};
 use crate::leader::leadership::{LeaderInput, Leadership, Leaderships};
 use crate::logs::LogWindow;
 use crate::rpc::hosts::Hosts;
+use crate::rpc::identity::Claim;
 use crate::rpc::peers::Peers;
 use crate::rpc::session_handle::{Acknowledgements, Closing, OUTBOX_MAX, SessionHandle};
 use crate::rpc::status::{leadership_lost, not_leading};
@@ -71,7 +72,13 @@ impl WorkerSession for SessionService {
         };
         let (members, examine) =
             (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
-        let (handle, writer) = open_session(&leadership.over, members, examine);
+        let (mut handle, writer) = open_session(&leadership.over, members, examine);
+        // Only now, because a follower may not know the worker yet.
+        handle.claim = Claim::of(&request);
+        if let Some(claim) = handle.claim.clone() {
+            let found = claim.check(&self.peers.raft.records())?;
+            tokio::spawn(claim.end_renewal(found, leadership.clone()));
+        }
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
@@ -99,6 +106,7 @@ fn open_session(
         closing: closing.clone(),
         offloads: Arc::default(),
         uploads: Some(Arc::default()),
+        claim: None,
     };
     (handle, Writer { messages, acknowledged, members, examine, ended: false, _guard, closing })
 }
@@ -210,6 +218,8 @@ impl Reader {
         self.check(&hello)?;
         // The leader must not know the secret.
         hello.token = Secret::new("");
+        // Heavy tasks need the token.
+        hello.takes_offloads &= self.handle.claim.is_none();
         let (worker, tasks) = (hello.name.to_string(), hello.tasks.len());
         info!(session = self.session.0, %worker, tasks, "a worker has connected");
         self.handle.acknowledgements.forwarded(sequence);
@@ -221,7 +231,15 @@ impl Reader {
 
     fn check(&self, hello: &WorkerHello) -> Result<(), Status> {
         let SessionService { token, cluster_id, .. } = &self.service;
-        if !token.accepts(hello.token.reveal().as_bytes()) {
+        if let Some(Claim { worker, .. }) =
+            self.handle.claim.as_ref().filter(|it| it.worker != hello.name)
+        {
+            return Err(Status::permission_denied(format!(
+                "it has the name `{}`, but the key of worker `{worker}`: each worker needs its own",
+                hello.name
+            )));
+        }
+        if self.handle.claim.is_none() && !token.accepts(hello.token.reveal().as_bytes()) {
             return Err(refused("the worker has a wrong cluster token"));
         }
         if hello.cluster_id != *cluster_id {

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::rpc::identity::Claim;
 use crate::rpc::status::leadership_lost;
 
 /// Largest number of orders that wait for a slow worker.
@@ -99,6 +100,8 @@ pub(crate) struct SessionHandle {
     pub(crate) offloads: Arc<Mutex<Offloads>>,
     /// Absent: the worker holds no points back.
     pub(crate) uploads: Option<Arc<Uploads>>,
+    /// Absent: the worker has the token.
+    pub(crate) claim: Option<Claim>,
 }
 
 /// The requests for uploads that have no answer yet.

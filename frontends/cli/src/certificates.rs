@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api::ExitClass;
 use api::config::TlsSection;
-use api::protocol::connect::CERTIFICATE_NAME;
+use api::protocol::connect::{CERTIFICATE_NAME, WORKER_NAME};
 use api::protocol::tls::Certificates;
 use api::random::{SECRET_BYTES, random_hex};
 use rcgen::{
@@ -75,7 +75,7 @@ impl Authority {
             let hosts = late.join(",");
             let text = format!("the newest authority has not signed the certificates of {hosts}");
             return Err(CliError::new(ExitClass::Conflict, text).with_hint(format!(
-                "renew them with --renew --hosts {hosts}, or delete their files"
+                "renew them with --renew --hosts {hosts} (--workers NAME for worker-NAME), or delete their files"
             )));
         }
         write_private(&folder.join("ca.pem"), newest.as_bytes())
@@ -135,11 +135,20 @@ impl Authority {
         Ok(section)
     }
 
+    /// Returns a new certificate of a worker, its key and its hash. It has no other name, so it cannot pass for that of a
+    /// coordinator.
+    pub fn issue_worker(&self) -> Result<(String, String, String)> {
+        let mut params = worker_params("worker")?;
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate().or_internal(NO_KEY)?;
+        let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
+        Ok((certificate.pem(), key.serialize_pem(), store::fingerprint(certificate.der())))
+    }
+
     /// Returns a certificate and its key for a client. It is valid only for some time.
     pub fn issue_for(&self, valid: Duration) -> Result<(String, String)> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "invitation");
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let mut params = worker_params("invitation")?;
         let now = OffsetDateTime::now_utc();
         // Clocks differ.
         params.not_before = now - SKEW;
@@ -148,6 +157,14 @@ impl Authority {
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
         Ok((certificate.pem(), key.serialize_pem()))
     }
+}
+
+fn worker_params(title: &str) -> Result<CertificateParams> {
+    let mut params =
+        CertificateParams::new([WORKER_NAME.to_owned()]).or_internal(NO_CERTIFICATE)?;
+    params.distinguished_name.push(DnType::CommonName, title);
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    Ok(params)
 }
 
 /// The text of `ca.pem`, if the folder has the authority's key.

@@ -267,11 +267,9 @@ impl Access {
     /// The cluster's token, for what no key can do.
     pub fn cluster_token(&self) -> Result<Secret> {
         match self.credential()? {
-            None => self.token(),
-            Some(_) => {
-                Err(CliError::new(ExitClass::Denied, "this needs the cluster's token, not a key")
-                    .with_hint("run it on the host of a coordinator, with --config cluster.toml"))
-            }
+            None if store::WorkerKey::parse(self.token()?.reveal()).is_none() => self.token(),
+            _ => Err(CliError::new(ExitClass::Denied, "this needs the cluster's token, not a key")
+                .with_hint("run it on the host of a coordinator, with --config cluster.toml")),
         }
     }
 

@@ -168,9 +168,9 @@ impl From<checkpoint::RestoreError> for CliError {
 
 impl From<worker::WorkerError> for CliError {
     fn from(error: worker::WorkerError) -> Self {
-        use worker::WorkerError::{Connect, Denied, Locked, Options};
+        use worker::WorkerError::{Connect, Denied, Identity, Locked, Options};
         let class = match &error {
-            Denied { .. } => ExitClass::Denied,
+            Denied { .. } | Identity { .. } => ExitClass::Denied,
             Locked { .. } => ExitClass::Conflict,
             Options(_) | Connect(_) => ExitClass::Usage,
             _ => ExitClass::Internal,

@@ -10,17 +10,26 @@ use tonic::Status;
 use crate::error::{ClientError, Result};
 
 /// Asks the coordinators for what a worker needs, one after another. `tls`: files with the invitation's certificates.
+/// `key`: the one that this host has made, in case it gets an identity.
 ///
 /// # Errors
 /// `Denied` if the invitation has expired, and `Unreachable` if no coordinator answers.
-pub async fn join(invitation: &Invitation, tls: &TlsSection) -> Result<WorkerSettings> {
+pub async fn join(
+    invitation: &Invitation,
+    tls: &TlsSection,
+    key: &store::WorkerKey,
+) -> Result<WorkerSettings> {
     let mut last = ClientError::NoAddress;
     for address in &invitation.coordinators {
         let endpoint = endpoint(address, tls)?;
         let asked = async {
             let channel =
                 endpoint.connect().await.map_err(|error| Status::from_error(error.into()))?;
-            let request = JoinRequest { pass: invitation.pass.reveal().to_owned() };
+            let request = JoinRequest {
+                pass: invitation.pass.reveal().to_owned(),
+                worker: key.worker.to_string(),
+                key_hash: key.hash.clone(),
+            };
             EnrolmentClient::new(channel).join(request).await
         };
         match asked.await {
@@ -30,7 +39,7 @@ pub async fn join(invitation: &Invitation, tls: &TlsSection) -> Result<WorkerSet
             }
             Err(status) => last = ClientError::new(&invitation.coordinators, &status),
         }
-        if matches!(last, ClientError::Denied(_)) {
+        if matches!(last, ClientError::Denied(_) | ClientError::Exists(_)) {
             break;
         }
     }

@@ -53,7 +53,7 @@ const STAGES: [(&str, &[&str]); 7] = [
     ("Team", &["user", "project", "key", "bucket"]),
 ];
 /// The kinds that the cluster keeps for other records or for SageMaker's API, and those of runs, whose lists fold nothing.
-const INTERNAL: [&str; 15] = [
+const INTERNAL: [&str; 17] = [
     "job",
     "command",
     "run",
@@ -69,6 +69,8 @@ const INTERNAL: [&str; 15] = [
     "lifecycle-config",
     "roles",
     "places",
+    "worker-identity",
+    "invitation",
 ];
 
 /// "Endpoint configs".

@@ -85,12 +85,12 @@ impl FromRequestParts<MlflowOptions> for Caller {
 }
 
 /// Credentials that name a process are those of its job. While roles are off, it may still do everything.
-fn of_identity(gate: &Gate, Identity { user, task }: &Identity) -> caller::Caller {
+fn of_identity(gate: &Gate, Identity { user, task, worker }: &Identity) -> caller::Caller {
     let named = caller::Caller::named(user);
     let Some(task) = task else { return named };
     let records = gate.records();
     if are_on(&records) {
-        return caller::Caller { proof: Proof::Job(task.clone()), ..named };
+        return caller::Caller { proof: Proof::Job(task.clone()), worker: worker.clone(), ..named };
     }
     let project = project_of_workload(&records, task.workload.as_str());
     caller::Caller {

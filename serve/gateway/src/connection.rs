@@ -177,9 +177,14 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// An extension of a request whose sender has shown a certificate of the cluster.
+/// An extension of a request whose sender has shown a certificate of the cluster, and not that of a worker.
 #[derive(Clone, Copy, Debug)]
 pub struct Certified;
+
+/// An extension of a request whose sender has shown the certificate of a worker, here in DER. It proves nothing by itself:
+/// tasks can read it, and it may be revoked.
+#[derive(Clone, Debug)]
+pub struct WorkerCertificate(pub Arc<[u8]>);
 
 /// An extension of a request that has come over TLS.
 #[derive(Clone, Copy, Debug)]
@@ -208,8 +213,13 @@ impl Connection {
             Ok(Err(error)) => return tracing::debug!(%error, "cannot open a connection"),
             Err(_) => return,
         };
-        let is_certified =
-            matches!(&stream, Either::Right(tls) if tls.get_ref().1.peer_certificates().is_some());
+        let shown = match &stream {
+            Either::Right(tls) => tls.get_ref().1.peer_certificates().and_then(<[_]>::first),
+            Either::Left(_) => None,
+        };
+        let of_worker = shown.filter(|it| api::protocol::tls::is_of_worker(it));
+        let of_worker = of_worker.map(|it| WorkerCertificate(Arc::from(&it[..])));
+        let is_certified = shown.is_some() && of_worker.is_none();
         let is_encrypted = matches!(&stream, Either::Right(_));
         let own_place = place.clone();
         let answer = service_fn(move |mut request: Request<Incoming>| {
@@ -219,6 +229,9 @@ impl Connection {
             }
             if is_certified {
                 request.extensions_mut().insert(Certified);
+            }
+            if let Some(certificate) = &of_worker {
+                request.extensions_mut().insert(certificate.clone());
             }
             let (mut running, router) = (place.request(), router.clone());
             async move {

@@ -33,7 +33,7 @@ pub use access::{MayProbe, PROBE_HEADER, Shown, Trusted, bearer, drop_sessions, 
 pub use api::protocol::tls::TlsError;
 pub use body::{HeldBody, Intake, Unread};
 pub use breaks::explain_breaks;
-pub use connection::{Certified, ConnectionLimits, Encrypted, serve};
+pub use connection::{Certified, ConnectionLimits, Encrypted, WorkerCertificate, serve};
 pub use demand::Demands;
 pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled, Shadow};
 pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_hop_headers};
@@ -47,5 +47,5 @@ pub use refusal::{FAULT_HEADER, Fault, openai_error, openai_errors, refuse, retr
 pub use relay::Relay;
 pub use request_id::RequestId;
 pub use scrape::serve_metrics;
-pub use tls::{coordinator_tls, replica_tls};
+pub use tls::{coordinator_tls, mark_as_own, refuse_workers, replica_tls};
 pub use tunnel::Tunnel;

@@ -1,4 +1,5 @@
-//! The port at which a worker answers `/metrics`, with the same rules for callers as the port of a coordinator.
+//! The port at which a worker answers `/metrics`, with the same rules for callers as the port of a coordinator. A worker
+//! with its own identity must never be sent the token, so its callers show the certificate of a host instead.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -8,15 +9,17 @@ use std::time::Duration;
 use api::Secret;
 use api::config::TlsSection;
 use axum::Router;
-use axum::middleware::from_fn_with_state;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::Response;
 use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::access;
-use crate::connection::{self, ConnectionLimits};
+use crate::connection::{self, Certified, ConnectionLimits, Encrypted};
 use crate::prometheus::{Expose, Exposition};
-use crate::tls::front_tls;
+use crate::tls::{coordinator_tls, front_tls};
 
 /// Number of ports that are tried. Workers on the same host have the same settings.
 const PORTS_MAX: u16 = 64;
@@ -33,9 +36,11 @@ pub async fn serve_metrics(
     expose: Arc<Expose>,
     shutdown: CancellationToken,
 ) -> Result<SocketAddr, String> {
+    let has_identity = store::WorkerKey::parse(token.reveal()).is_some();
     let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
     if !listen.ip().is_loopback() {
-        limits.tls = Some(front_tls(tls).map_err(|error| error.to_string())?);
+        let config = if has_identity { coordinator_tls(tls) } else { front_tls(tls) };
+        limits.tls = Some(config.map_err(|error| error.to_string())?);
     }
     let listener = bind(listen).await?;
     let address = listener.local_addr().map_err(|error| error.to_string())?;
@@ -45,12 +50,26 @@ pub async fn serve_metrics(
         std::future::ready(page)
     };
     let router = Router::new().route("/metrics", get(metrics));
-    let router = router.layer(from_fn_with_state(
-        Arc::new((store::SigningKeys::of_token(token), None::<Arc<dyn crate::Directory>>)),
-        access::check,
-    ));
+    let router = match has_identity {
+        true => router.layer(from_fn(ask_for_certificate)),
+        false => router.layer(from_fn_with_state(
+            Arc::new((store::SigningKeys::of_token(token), None::<Arc<dyn crate::Directory>>)),
+            access::check,
+        )),
+    };
     tokio::spawn(connection::serve(listener, router, limits, shutdown));
     Ok(address)
+}
+
+/// Only on loopback is there no TLS.
+async fn ask_for_certificate(request: Request, next: Next) -> Response {
+    let shown = request.extensions();
+    match shown.get::<Encrypted>().is_none() || shown.get::<Certified>().is_some() {
+        true => next.run(request).await,
+        false => access::unauthorized(
+            "this worker has no token: show a certificate of `cluster certs --hosts`",
+        ),
+    }
 }
 
 async fn bind(listen: SocketAddr) -> Result<TcpListener, String> {

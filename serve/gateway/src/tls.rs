@@ -3,12 +3,47 @@
 //! Between the gateway and replicas both sides show their certificates. Callers of the gateway have
 //! no certificate: they show the token.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use api::config::TlsSection;
 use api::protocol::tls::{Certificates, TlsError};
+use api::random::{SECRET_BYTES, random_hex};
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::Response;
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use subtle::ConstantTimeEq;
+
+use crate::connection::WorkerCertificate;
+use crate::refusal::refuse;
+
+const OWN_HEADER: &str = "x-cohort-own";
+/// Only this process knows it.
+static OWN: LazyLock<Option<HeaderValue>> =
+    LazyLock::new(|| random_hex::<SECRET_BYTES>().ok()?.parse().ok());
+
+/// Lets a request of this process to itself pass [`refuse_workers`].
+pub fn mark_as_own(headers: &mut HeaderMap) {
+    if let Some(own) = &*OWN {
+        headers.insert(OWN_HEADER, own.clone());
+    }
+}
+
+/// For a listener with [`replica_tls`]: the certificate of a worker does not let anybody call a model or an app.
+pub async fn refuse_workers(mut request: Request, next: Next) -> Response {
+    let shown = request.headers_mut().remove(OWN_HEADER);
+    let is_own = shown.is_some_and(|shown| {
+        OWN.as_ref().is_some_and(|own| own.as_bytes().ct_eq(shown.as_bytes()).into())
+    });
+    match is_own || request.extensions().get::<WorkerCertificate>().is_none() {
+        true => next.run(request).await,
+        false => {
+            refuse(StatusCode::FORBIDDEN, "a worker cannot call this port: call a coordinator")
+        }
+    }
+}
 
 /// For a replica's listener: callers without a certificate of the cluster's authority are refused.
 ///
@@ -39,7 +74,7 @@ pub(crate) fn front_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError>
 /// For calls to replicas on other hosts. Without certificates no such call succeeds.
 pub(crate) fn caller_tls(tls: &TlsSection) -> Result<ClientConfig, TlsError> {
     if tls.is_enabled() {
-        return Certificates::load(tls)?.client();
+        return Certificates::load(tls)?.client_of_workers();
     }
     let trusts_nobody = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13])

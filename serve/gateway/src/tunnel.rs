@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::Address;
 use api::config::TlsSection;
 use api::protocol::connect::{CERTIFICATE_NAME, HTTP_PROBE_PATH};
-use api::protocol::tls::member_name;
+use api::protocol::tls::{Certificates, member_name};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -19,8 +19,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::tls::caller_tls;
 
 /// Connections at the same time. Further ones wait.
 const CONNECTIONS_MAX: usize = 2_048;
@@ -51,7 +49,7 @@ impl Tunnel {
         tls: &TlsSection,
         coordinators: impl Fn() -> Vec<Address> + Send + 'static,
     ) -> io::Result<Self> {
-        let config = tls.is_enabled().then(|| caller_tls(tls));
+        let config = tls.is_enabled().then(|| Certificates::load(tls)?.client());
         let config = config.transpose().map_err(|error| io::Error::other(error.to_string()))?;
         let tls = config.map(|mut config| {
             // Any program can connect. Over HTTP/1.1, the host's certificate does not open the services for workers.

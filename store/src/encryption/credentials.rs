@@ -23,7 +23,7 @@ pub(super) enum Signer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     /// `key-DIGITS`, perhaps with `_PROJECT`, or `job_WORKLOAD_GENERATION_RANK`, with `_NUMBER` unless its signing key is the
-    /// first. It is also the access key for AWS's clients.
+    /// first, or with `_NUMBER_WORKER`. It is also the access key for AWS's clients.
     pub id: String,
     /// The secret, which is also their secret key.
     pub secret: Secret,
@@ -35,11 +35,12 @@ fn read(id: &str) -> Option<(Proof, &str)> {
         let digits = id.strip_prefix(KEY).filter(|digits| (1..=40).contains(&digits.len()))?;
         digits.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| Proof::Key(id.to_owned()))
     };
+    let is_number = |text: &str| text.parse::<usize>().is_ok();
     match Vec::from_iter(id.splitn(5, '_'))[..] {
         [id] => Some((key(id)?, "")),
         [id, project] if project.parse::<Name>().is_ok() => Some((key(id)?, project)),
         ["job", workload, generation, rank, ref number @ ..]
-            if number.iter().all(|it| it.parse::<usize>().is_ok()) =>
+            if number.iter().filter_map(|it| it.split('_').next()).all(is_number) =>
         {
             let (generation, rank) =
                 (Generation(generation.parse().ok()?), Rank(rank.parse().ok()?));
@@ -119,7 +120,8 @@ impl Credential {
     pub fn caller(&self) -> Caller {
         // No key has an empty id.
         let (proof, project) = read(&self.id).unwrap_or((Proof::Key(String::new()), ""));
-        Caller { proof, project: project.to_owned(), ..Caller::default() }
+        let worker = self.id.splitn(6, '_').nth(5).unwrap_or_default().to_owned();
+        Caller { proof, project: project.to_owned(), worker, ..Caller::default() }
     }
 }
 

@@ -15,6 +15,9 @@ pub struct Identity {
     pub user: String,
     /// The process of a command; absent: a program outside the cluster.
     pub task: Option<TaskId>,
+    /// See [`api::caller::Caller::worker`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub worker: String,
 }
 
 impl Identity {
@@ -27,12 +30,16 @@ impl Identity {
 
     /// The variables with which MLflow's clients log to `url`. They contain a secret.
     pub fn variables(&self, token: &Secret, url: &str) -> [(&'static str, String); 3] {
-        let signed = sign(token, PURPOSE, &json!(self).to_string());
         [
             (Self::URI_VARIABLE, url.to_owned()),
-            (Self::TOKEN_VARIABLE, format!("{}{signed}", Self::PREFIX)),
+            (Self::TOKEN_VARIABLE, self.credentials(token).reveal().to_owned()),
             ("MLFLOW_DISABLE_TELEMETRY", "true".to_owned()),
         ]
+    }
+
+    /// Only the credentials.
+    pub fn credentials(&self, token: &Secret) -> Secret {
+        Secret::new(format!("{}{}", Self::PREFIX, sign(token, PURPOSE, &json!(self).to_string())))
     }
 
     /// Whose credentials these are. `None`: they were not made with this token.

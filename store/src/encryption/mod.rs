@@ -10,4 +10,6 @@ pub(crate) mod sealing;
 pub(crate) mod secrets;
 pub mod signing;
 pub(crate) mod store_key;
+pub(crate) mod task_secrets;
 pub(crate) mod tickets;
+pub(crate) mod worker_key;

@@ -57,8 +57,9 @@ impl Ticket<'_> {
                 (until_ms.parse().ok()?, user.to_owned(), Proof::Named)
             }
         };
-        let proof = key.map_or(proof, |key| key.caller().proof);
-        (now_ms < until_ms).then(|| Caller { user, proof, ..Caller::default() })
+        let own = key.map(|key| key.caller());
+        let (proof, worker) = own.map_or((proof, String::new()), |it| (it.proof, it.worker));
+        (now_ms < until_ms).then(|| Caller { user, proof, worker, ..Caller::default() })
     }
 }
 

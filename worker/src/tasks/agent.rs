@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder, WorkerMessage};
+use api::protocol::session::{
+    Assignment, CoordinatorMessage, ExitCause, RankOrder, TaskSecrets, WorkerMessage,
+};
 use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
 use api::{Generation, TaskId};
@@ -26,6 +28,7 @@ struct Start {
     assignment: Box<Assignment>,
     resources: GrantedResources,
     tenant: Option<Box<Tenant>>,
+    secrets: Box<TaskSecrets>,
 }
 
 impl Start {
@@ -116,8 +119,10 @@ impl Agent {
     pub(crate) fn order(&mut self, message: CoordinatorMessage) {
         match message {
             CoordinatorMessage::Welcome { .. } => {}
-            CoordinatorMessage::Start { task, assignment, resources, tenant } => {
-                self.start(Start { task, assignment, resources, tenant });
+            CoordinatorMessage::Start { task, assignment, resources, tenant, secrets } => {
+                // The session adds them if the leader has not.
+                let secrets = secrets.unwrap_or_default();
+                self.start(Start { task, assignment, resources, tenant, secrets });
             }
             CoordinatorMessage::Deliver { task, order } => self.deliver(task, order),
             CoordinatorMessage::Kill { task, reason } => self.kill(task, &reason),
@@ -211,9 +216,10 @@ impl Agent {
                 still.push(start);
                 continue;
             }
-            let Start { task, assignment, resources, tenant } = start;
+            let Start { task, assignment, resources, tenant, secrets } = start;
             let record = self.folder.rank_record(&task);
-            let program = Program::of(&task, assignment, tenant.map(|it| *it), &self.shared);
+            let program =
+                Program::of(&task, assignment, tenant.map(|it| *it), &secrets, &self.shared);
             let (run, handle) =
                 Task::new(task.clone(), program, resources, record, self.shared.clone());
             self.ends.spawn(run.run());

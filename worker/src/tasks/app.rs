@@ -156,7 +156,8 @@ impl App {
             };
             let report = RankReport::Listening { address, fingerprint: String::new() };
             shared.ledger.report(&task, RankLine { generation: task.generation, report });
-            let router = Router::new().fallback(pass);
+            let guard = axum::middleware::from_fn(gateway::refuse_workers);
+            let router = Router::new().fallback(pass).layer(guard);
             gateway::serve(listener, router, limits, CancellationToken::new()).await;
         })))
     }

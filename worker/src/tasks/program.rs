@@ -18,13 +18,12 @@ use std::sync::Arc;
 
 use api::protocol::environment::{TaskPlace, task_environment};
 use api::protocol::events::CheckpointFact;
-use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment};
+use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment, TaskSecrets};
 use api::protocol::tenant::Tenant;
 use api::rules::Watch;
 use api::spec::command::{CommandSpec, SourceId};
 use api::spec::transform::{BatchWork, Share};
 use api::{Generation, Rank, TaskId};
-use store::derive_secret;
 
 use crate::host::network::nccl_environment;
 use crate::output::metrics::Sources;
@@ -164,10 +163,12 @@ impl Program {
         task: &TaskId,
         assignment: Box<Assignment>,
         tenant: Option<Tenant>,
+        secrets: &TaskSecrets,
         shared: &Surroundings,
     ) -> Self {
         let mut assignment = as_replica(task, &assignment).map_or(assignment, Box::new);
-        let tenancy = tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, shared)));
+        let tenancy =
+            tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, secrets, shared)));
         if let Assignment::Serve(serve) = &mut *assignment {
             serve.serving.model_memory = replica::model_memory(serve, shared);
         }
@@ -200,13 +201,21 @@ impl Program {
                 ("replica", task.rank, TaskPlace { threads, ..alone })
             }
             Assignment::Command(command) => {
-                return command::program(task, command.clone(), None, tenancy.as_ref(), shared);
+                return command::program(
+                    task,
+                    command.clone(),
+                    None,
+                    tenancy.as_ref(),
+                    secrets,
+                    shared,
+                );
             }
         };
         let own = task_environment(&place).into_iter().map(|(key, value)| (key.into(), value));
         let (mut environment, mut exec) = (own.collect::<BTreeMap<String, String>>(), None);
         if let Assignment::Serve(serve) = &*assignment
-            && let Some(programs) = replica::programs(task, serve, tenancy.as_ref(), shared)
+            && let Some(programs) =
+                replica::programs(task, serve, tenancy.as_ref(), secrets, shared)
         {
             (environment, note, exec) = (programs.environment, programs.note, Some(programs.exec));
         }
@@ -216,16 +225,7 @@ impl Program {
             let nccl = nccl_environment(shared.data.address);
             environment.extend(nccl.into_iter().map(|(name, value)| (name.into(), value)));
         }
-        // The workloads of an endpoint share it. They are named `NAME` or `NAME--2`, and a long name is cut for the number.
-        let owner = match &*assignment {
-            Assignment::Serve(serve) => {
-                let name = serve.endpoint.as_str();
-                let numbered = name.rsplit_once("--").filter(|(_, it)| it.parse::<u32>().is_ok());
-                format!("{:.58}", numbered.map_or(name, |(name, _)| name))
-            }
-            _ => task.workload.to_string(),
-        };
-        let secret = derive_secret(&shared.token, &format!("replicas of {owner}"));
+        let secret = secrets.replicas.clone();
         let inquiry = match &*assignment {
             Assignment::Train(train) if rank == Rank(0) && !train.spare => {
                 Some(Inquiry::of_job(&train.spec))

@@ -40,8 +40,6 @@ pub(crate) struct Surroundings {
     pub(crate) data: DataPlane,
     pub(crate) store: StoreSection,
     pub(crate) serve: ServeSection,
-    /// The cluster's token.
-    pub(crate) token: Secret,
     /// How apps reach the cluster.
     pub(crate) access: Access,
     /// Where programs find MLflow's API.

@@ -174,7 +174,14 @@ impl Attachment {
         resources: GrantedResources,
     ) {
         let task = task.clone();
-        self.order(CoordinatorMessage::Start { task, assignment, resources, tenant: None }).await;
+        self.order(CoordinatorMessage::Start {
+            task,
+            assignment,
+            resources,
+            tenant: None,
+            secrets: None,
+        })
+        .await;
     }
 
     pub async fn kill(&self, task: &TaskId, reason: &str) {

@@ -71,7 +71,7 @@ kinds! {
     mod feature_group: FeatureGroup;
     mod flow: Flow;
     mod notebook: Notebook, Lifecycle;
-    mod team: User, Project, Key, Bucket, Roles, Places;
+    mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;
 }
 
 /// The kind with this name.

@@ -1,6 +1,7 @@
 //! The kinds that say who may do what: users, projects, keys, the owners of buckets, closed places, and whether roles are on.
 //! `rights.rs` reads them. They never leave Raft, so every coordinator can check a request at once.
 
+pub mod identity;
 mod key;
 pub mod places;
 mod project;
@@ -16,6 +17,7 @@ use api::spec::buckets::{is_outside_s3, object_path};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::identity::{Invitation, WorkerIdentity};
 pub(crate) use self::key::bind_keys;
 pub use self::key::{Key, KeySpec};
 pub use self::places::{Places, PlacesSpec};
@@ -30,7 +32,15 @@ use crate::records::Records;
 use crate::text::quoted;
 
 /// The kinds whose records belong to no project.
-pub const SHARED: [&str; 5] = [User::NAME, Key::NAME, Project::NAME, Roles::NAME, Places::NAME];
+pub const SHARED: [&str; 7] = [
+    User::NAME,
+    Key::NAME,
+    Project::NAME,
+    Roles::NAME,
+    Places::NAME,
+    WorkerIdentity::NAME,
+    Invitation::NAME,
+];
 /// The bucket that a store in a folder has for all projects.
 pub(crate) const OWN_BUCKET: &str = "cohort";
 
@@ -170,6 +180,14 @@ impl Kind for Roles {
         if record.id != Self::ID {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
+        }
+        if !record.spec.are_on
+            && let Some(worker) = all::<WorkerIdentity>(view.records()).first()
+        {
+            return Err(Refusal::Conflict(format!(
+                "worker `{0}` has its own identity, which needs roles: first run `cluster revoke {0}`, and give it the token",
+                worker.id
+            )));
         }
         let users = all::<User>(view.records());
         if record.spec.are_on && !users.iter().any(|user| user.spec.is_administrator) {

@@ -224,8 +224,10 @@ impl Leader {
         let state = Task::new(Stage::Ordered, assignment.generation(), resources.clone());
         worker.tasks.insert(task.clone(), state);
         let assignment = Box::new(assignment);
-        draft
-            .send(session, CoordinatorMessage::Start { task, assignment, resources, tenant: None });
+        draft.send(
+            session,
+            CoordinatorMessage::Start { task, assignment, resources, tenant: None, secrets: None },
+        );
     }
 
     // ---- stopped ----------------------------------------------------------------------------

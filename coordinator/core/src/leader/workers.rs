@@ -587,6 +587,8 @@ impl Leader {
             },
             last_seen_ms: None,
             price: worker.price,
+            // Only its session knows.
+            has_identity: false,
             tasks: worker.tasks.keys().map(ToString::to_string).collect(),
         }
     }

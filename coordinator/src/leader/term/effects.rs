@@ -9,6 +9,7 @@ use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
 use api::records::Workload;
 use api::{Generation, Name, Spec};
 use coordinator_core::flight::{evidence, suspect};
+use coordinator_core::kinds::Envelope;
 use coordinator_core::{Effect, Input, SessionId};
 use tonic::Status;
 use tracing::{debug, info};
@@ -16,6 +17,7 @@ use tracing::{debug, info};
 use super::{Term, TermEnded};
 use crate::flight::WantedStacks;
 use crate::leader::adopt::find_unrecorded;
+use crate::rpc::identity;
 
 impl Term {
     /// `version`: that of the records that were written with the effect.
@@ -76,11 +78,35 @@ impl Term {
         {
             regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
         }
-        match self.sessions.get(&session) {
-            Some(handle) => handle.send(message),
-            None => debug!(session = session.0, "dropped an order for a closed session"),
+        let Some(handle) = self.sessions.get(&session) else {
+            debug!(session = session.0, "dropped an order for a closed session");
+            return Ok(());
+        };
+        if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message {
+            // Its session is about to be closed.
+            let Ok(worker) = identity::label(handle.claim.as_ref(), &self.records) else {
+                return Ok(());
+            };
+            let find = |kind| self.records.get_live(kind, task.workload.as_str());
+            let found = Spec::KINDS.into_iter().find_map(find);
+            let found = found.and_then(|it| serde_json::from_slice::<Envelope>(&it.json).ok());
+            let (keys, created_ms) =
+                (self.options.raft.keys(), found.map_or(0, |it| it.created_ms));
+            let project = tenant.as_ref().map(|it| it.project.as_str());
+            let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);
+            *secrets = Some(Box::new(made));
         }
+        handle.send(message);
         Ok(())
+    }
+
+    /// Ends the sessions of workers whose identity no longer holds. Their tasks are lost when their leases end.
+    pub(super) fn close_revoked(&mut self) {
+        let records = &self.records;
+        self.sessions.retain(|_, handle| {
+            let checked = identity::label(handle.claim.as_ref(), records);
+            checked.map_err(|status| handle.close(status)).is_ok()
+        });
     }
 
     /// Compares the flight logs of a gang that hangs. The result comes back as an input.

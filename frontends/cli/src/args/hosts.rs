@@ -27,7 +27,11 @@ pub struct Certs {
     /// to certificates that exist.
     #[arg(long, value_delimiter = ',')]
     pub names: Vec<String>,
-    /// Replace the keys and certificates of these hosts. Name their --names again. Running processes take the new files.
+    /// Workers to give their own identity, in worker-NAME.pem, worker-NAME.key and worker-NAME.token. The cluster must
+    /// run with roles on, and you must be an administrator.
+    #[arg(long, value_delimiter = ',', value_name = "NAMES", conflicts_with_all = ["hosts", "names", "new_authority", "drop_former_authorities"])]
+    pub workers: Vec<String>,
+    /// Replace the keys and certificates of these hosts or workers. Name their --names again. Running processes take the new files.
     #[arg(long, group = "renewal")]
     pub renew: bool,
     /// Create a new authority, which signs from now on. ca.pem then has the former ones, too.
@@ -44,6 +48,9 @@ pub struct Invite {
     /// How long the invitation is valid. Hosts that have joined stay in the cluster.
     #[arg(long, default_value = "1h", value_name = "TIME")]
     pub valid: Span,
+    /// How many hosts can join with it, at most 300 [default: 100 while roles are on, else any number].
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=300))]
+    pub uses: Option<u32>,
 }
 
 /// `cluster join`.

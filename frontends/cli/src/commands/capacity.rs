@@ -11,6 +11,7 @@ use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator_core::Millis;
 use coordinator_core::capacity::{Pool, Scaler, Step};
+use coordinator_core::kinds::team::WorkerIdentity;
 use serde_json::json;
 use tokio::process::Command;
 
@@ -143,7 +144,8 @@ impl Capacity {
             );
             // The pods of `cluster launch k8s` have the cluster's settings.
             if program != "k8s" {
-                hook.env("COHORT_INVITATION", invitation(access, self.start_timeout)?.to_string());
+                let invitation = invitation(access, self.start_timeout, None, 1).await?;
+                hook.env("COHORT_INVITATION", invitation.to_string());
             }
         }
         // Not pipes, which a worker that the hook leaves in the background would keep open.
@@ -172,7 +174,7 @@ pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
     let (access, _) = Access::find(global)?;
     access.cluster_token()?;
     if args.hook[0] != "k8s" {
-        invitation(&access, args.start_timeout)?;
+        super::join::authority(&access)?;
     }
     let (client, mut signals) = (access.connect().await?, Signals::new()?);
     // What is wrong at the beginning is the user's mistake. Later errors may pass.
@@ -203,6 +205,15 @@ async fn list(args: &Capacity, access: &Access) -> Result<BTreeSet<Name>> {
     Ok(words.filter_map(|word| word.parse().ok()).collect())
 }
 
+/// A machine that is gone must not keep its identity, and the next one may have its name.
+async fn revoke(client: &ClusterClient, name: &Name) {
+    if client.record::<WorkerIdentity>(name.as_str()).await.is_ok()
+        && let Err(error) = super::identities::remove(client, name.as_str()).await
+    {
+        eprintln!("warning: cannot revoke worker `{name}`: {}", error.message());
+    }
+}
+
 async fn round(
     global: &Global,
     args: &Capacity,
@@ -220,7 +231,10 @@ async fn round(
             Step::Start(name) => {
                 let done = match failure.take() {
                     Some(earlier) => Err(earlier),
-                    None => args.call(access, "start", name.as_str()).await.map(drop),
+                    None => {
+                        revoke(client, name).await;
+                        args.call(access, "start", name.as_str()).await.map(drop)
+                    }
                 };
                 if done.is_err() {
                     scaler.start_failed(name, Millis(api::now_ms()));
@@ -236,6 +250,7 @@ async fn round(
                     eprintln!("warning: {}; trying again", error.message());
                     continue;
                 }
+                revoke(client, name).await;
                 ("stopped", name, *why, Ok(()))
             }
         };

@@ -58,7 +58,7 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         make_private_folder(&settings)?;
     }
     let settings = settings.join("sagemaker.yaml");
-    let identity = Identity { user: user.to_owned(), task: None };
+    let identity = Identity { user: user.to_owned(), task: None, worker: String::new() };
     let mut for_mlflow = identity.variables(&access.token()?, &url).to_vec();
     if let Some(credential) = &credential {
         for_mlflow.retain(|(name, _)| *name != Identity::TOKEN_VARIABLE);

@@ -93,7 +93,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Set up hosts",
         everyday: &[],
-        others: "launch invite join certs coordinator worker capacity packages",
+        others: "launch invite join revoke certs coordinator worker capacity packages",
         example: "join invitation.txt",
     },
     Group {

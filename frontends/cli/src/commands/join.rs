@@ -1,13 +1,17 @@
 //! `cluster invite` and `cluster join`: new hosts join a cluster as workers.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use api::config::{TlsSection, WorkerSection};
+use api::protocol::command::Expected;
 use api::protocol::invitation::{EXPIRY, Invitation};
 use api::units::Span;
-use api::{Address, ExitClass, Secret};
-use store::seal_secret;
+use api::{Address, ExitClass, Name, Secret};
+use coordinator_core::kinds::team;
+use coordinator_core::kinds::team::identity::{InvitationSpec, Issued};
+use store::{WorkerKey, open_secret, seal_secret};
 
 use super::roles;
 use crate::args::{Global, Invite, Join};
@@ -16,10 +20,16 @@ use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
+/// While roles are on, an invitation has a certificate for each use.
+const USES_DEFAULT: u32 = 100;
+/// The name with which these are encrypted.
+const SEALED: &str = "certificate";
+const NO_RANDOM: &str = "the system provides no random bytes";
+
 /// Prints an invitation.
-pub fn invite(global: &Global, args: &Invite) -> Result<()> {
+pub async fn invite(global: &Global, args: &Invite) -> Result<()> {
     let (access, _) = Access::find(global)?;
-    let invitation = invitation(&access, args.valid)?;
+    let invitation = invitation(&access, args.valid, args.uses, USES_DEFAULT).await?;
     let is_local = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
     if invitation.coordinators.iter().all(is_local) {
         eprintln!(
@@ -34,30 +44,74 @@ pub fn invite(global: &Global, args: &Invite) -> Result<()> {
     Ok(())
 }
 
-/// An invitation, with a certificate that expires, too.
-pub(super) fn invitation(access: &Access, valid: Span) -> Result<Invitation> {
-    let expires_ms = output::now_ms().saturating_add(valid.as_millis());
-    let pass = seal_secret(&access.cluster_token()?, EXPIRY, &Secret::new(expires_ms.to_string()));
-    let pass = pass.ok_or_else(|| CliError::internal("the system provides no random bytes"))?;
-    let pass = Secret::new(pass);
+/// The text of `ca.pem` and the authority, if the cluster has TLS.
+pub(super) fn authority(access: &Access) -> Result<Option<(String, Authority)>> {
+    if !access.tls.is_enabled() {
+        return Ok(None);
+    }
     let ca = &access.tls.ca;
-    let tls = match access.tls.is_enabled() {
-        true => {
-            let folder = ca.parent().unwrap_or(ca);
-            if !folder.join("ca.key").exists() {
-                let text = format!("`{}` does not contain ca.key", folder.display());
-                return Err(CliError::usage(text).with_hint(
-                    "call this where `cluster certs` or `cluster launch` has created the certificates, with a \
-                     cluster.toml whose tls.ca is in that folder",
-                ));
-            }
-            let text = fs::read_to_string(ca).or_usage(ca.display().to_string())?;
-            let (certificate, key) = Authority::open(folder)?.issue_for(valid.0)?;
-            Some([text, certificate, key].map(Secret::new))
-        }
-        false => None,
+    let folder = ca.parent().unwrap_or(ca);
+    if !folder.join("ca.key").exists() {
+        let text = format!("`{}` does not contain ca.key", folder.display());
+        return Err(CliError::usage(text).with_hint(
+            "call this where `cluster certs` or `cluster launch` has created the certificates, with a \
+             cluster.toml whose tls.ca is in that folder",
+        ));
+    }
+    let text = fs::read_to_string(ca).or_usage(ca.display().to_string())?;
+    Ok(Some((text, Authority::open(folder)?)))
+}
+
+/// An invitation, with a certificate that expires, too. Without `uses`, it has `default` of them while roles are on.
+pub(super) async fn invitation(
+    access: &Access,
+    valid: Span,
+    uses: Option<u32>,
+    default: u32,
+) -> Result<Invitation> {
+    let (token, authority) = (access.cluster_token()?, authority(access)?);
+    let asked = async {
+        let client = access.connect().await?.in_project("");
+        Ok::<_, CliError>((client.whoami().await?.are_roles_on, client))
     };
-    Ok(Invitation { coordinators: access.coordinators.clone(), tls, expires_ms, pass })
+    let counted = match asked.await {
+        Ok((are_on, client)) => uses.or(are_on.then_some(default)).map(|it| (client, it, are_on)),
+        Err(error) if uses.is_none() => {
+            eprintln!(
+                "warning: the invitation gives the cluster's token, and strict roles refuse it: {}",
+                error.message()
+            );
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    let (id, expires_ms) = (store::nonce(), output::now_ms().saturating_add(valid.as_millis()));
+    let id: Name = format!("invitation-{id}").parse()?;
+    let seal = |key: &Secret, name: &str, text: String| {
+        seal_secret(key, name, &Secret::new(text)).ok_or_else(|| CliError::internal(NO_RANDOM))
+    };
+    let ending = counted.as_ref().map(|_| format!(" {id}")).unwrap_or_default();
+    let pass = Secret::new(seal(&token, EXPIRY, format!("{expires_ms}{ending}"))?);
+    if let Some((client, uses, gives_identity)) = counted {
+        let mut certificates = Vec::new();
+        if let Some((_, authority)) = authority.as_ref().filter(|_| gives_identity) {
+            for _ in 0..uses {
+                let (certificate, key, hash) = authority.issue_worker()?;
+                let sealed =
+                    seal(&pass, SEALED, serde_json::json!([certificate, key]).to_string())?;
+                certificates.push(Issued { hash, sealed });
+            }
+        }
+        let spec = InvitationSpec { expires_ms, uses, used: 0, gives_identity, certificates };
+        client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Expected::Absent).await?;
+    }
+    let tls = authority.map(|(text, authority)| {
+        authority
+            .issue_for(valid.0)
+            .map(|(certificate, key)| [text, certificate, key].map(Secret::new))
+    });
+    let (coordinators, tls) = (access.coordinators.clone(), tls.transpose()?);
+    Ok(Invitation { coordinators, tls, expires_ms, pass })
 }
 
 /// Fetches the settings of the cluster if this host does not have them, and runs a worker.
@@ -65,7 +119,7 @@ pub async fn join(global: &Global, args: &Join) -> Result<()> {
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     let dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     let path = dir.join("cluster.toml");
-    // It yields the token, and this host is about to run other people's programs.
+    // It admits workers, and this host is about to run other people's programs.
     let file = match args.invitation.to_str() {
         Some("-") => Path::new("/proc/self/fd/0"),
         _ => args.invitation.as_path(),
@@ -87,22 +141,35 @@ pub async fn join(global: &Global, args: &Join) -> Result<()> {
         };
         let text = text.or_usage(args.invitation.display().to_string())?;
         let invitation = text.parse::<Invitation>();
-        enrol(&invitation.map_err(|error| CliError::usage(error.to_string()))?, &dir, &path)
-            .await?;
+        let invitation = invitation.map_err(|error| CliError::usage(error.to_string()))?;
+        let name = roles::worker_name(args.worker.name.as_deref(), "")?;
+        enrol(&invitation, &name, &dir, &path).await?;
     }
     let global = Global { config: Some(path), ..global.clone() };
     roles::worker(&global, &args.worker).await
 }
 
-async fn enrol(invitation: &Invitation, dir: &Path, path: &Path) -> Result<()> {
+async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, path: &Path) -> Result<()> {
     if invitation.expires_ms < output::now_ms() {
         return Err(CliError::new(ExitClass::Denied, "the invitation has expired")
             .with_hint("`cluster invite` creates another one"));
     }
     let temporary = tempfile::tempdir().or_internal("cannot create a folder")?;
     let tls = write_tls(temporary.path(), invitation.tls.as_ref())?;
-    let enrolment = client::join(invitation, &tls).await?;
+    let (key, text) = WorkerKey::create(name).or_internal(NO_RANDOM)?;
+    // First, because the request uses the invitation up.
     make_private_folder(dir)?;
+    let mut enrolment = client::join(invitation, &tls, &key).await?;
+    if enrolment.token.reveal().is_empty() {
+        enrolment.token = text;
+    }
+    if let Some(([ca, ..], sealed)) = invitation.tls.clone().zip(enrolment.sealed_tls.as_ref()) {
+        let opened = open_secret(&invitation.pass, SEALED, sealed);
+        let opened = opened.and_then(|it| serde_json::from_str::<[Secret; 2]>(it.reveal()).ok());
+        let [certificate, key] =
+            opened.ok_or_else(|| CliError::internal("the certificate is damaged"))?;
+        enrolment.tls = Some([ca, certificate, key]);
+    }
     let tls = write_tls(dir, enrolment.tls.as_ref())?;
     let token_file = dir.join("token");
     write_private(&token_file, enrolment.token.reveal().as_bytes())?;

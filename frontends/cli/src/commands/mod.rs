@@ -29,7 +29,8 @@ mod flight;
 mod flow;
 mod get;
 mod help;
-pub mod import;
+pub mod identities;
+mod import;
 mod job_file;
 mod jobs;
 mod join;
@@ -334,6 +335,8 @@ pub enum Command {
     Certs(args::Certs),
     /// Print an invitation with which other hosts can join the cluster.
     Invite(args::Invite),
+    /// Revoke the certificate and the key of a worker. Its session ends at once, and its tasks start again elsewhere.
+    Revoke(args::WorkerName),
     /// Join a cluster with an invitation, and run a worker.
     Join(args::Join),
     /// Start a cluster with Slurm, ssh or Kubernetes.
@@ -496,9 +499,11 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Team(command) => team::file::execute(global, command).await,
         Command::Key(command) => team::key::execute(global, command).await,
         Command::Roles(command) => team::roles(global, command).await,
+        Command::Certs(args) if !args.workers.is_empty() => identities::issue(global, &args).await,
+        Command::Revoke(args) => identities::revoke(global, &args).await,
         Command::Certs(args) => certs::create(global, &args),
         Command::Env(args) => env::env(global, &args).await,
-        Command::Invite(args) => join::invite(global, &args),
+        Command::Invite(args) => join::invite(global, &args).await,
         Command::Join(args) => join::join(global, &args).await,
         Command::Launch(args) => launch::launch(global, &args),
         Command::Backup(args) => backup::backup(global, &args).await,

@@ -98,7 +98,10 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     }
     probe_data_plane(&config)?;
     check_store_key(&config).await?;
-    let name = worker_name(args.name.as_deref(), &config.worker.name)?;
+    let token = read_token(&config.cluster.token_file)?;
+    let own = store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
+    let configured = own.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
+    let name = worker_name(args.name.as_deref(), &configured)?;
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
     let slots = args.slots.unwrap_or(config.worker.slots);
     let options = WorkerOptions {
@@ -106,7 +109,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         slots: if slots == 0 { cores } else { slots },
         endpoint_slots: 0,
         coordinators,
-        token: read_token(&config.cluster.token_file)?,
+        token,
         program: own_program()?,
         config_file: global.config.clone(),
         dir: config.cluster.dir.join(format!("worker-{name}")),
@@ -120,7 +123,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
 
 /// The name from the command line, from cluster.toml or from the host. In the host's name, invalid
 /// characters are replaced by `-`.
-fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
+pub(super) fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
     if let Some(name) = given.or(Some(configured)).filter(|name| !name.is_empty()) {
         return Ok(name.parse()?);
     }

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use api::config::StoreSection;
 use api::protocol::app::SECRET_VARIABLE;
 use api::protocol::events::ModelFact;
-use api::protocol::session::ServeAssignment;
+use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::TaskResources;
 use api::spec::command::{
     Apart, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
     RANK_SOCKET_VARIABLE,
 };
-use api::{Generation, Rank, TaskId};
+use api::{Rank, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
-use store::{Identity, app_secret, derive_secret};
+use store::Identity;
 
 use super::machine::Machine;
 use super::ranks::{self, Launcher};
@@ -35,7 +35,7 @@ use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders, STORED};
 use crate::tasks::surroundings::Surroundings;
 use crate::tenant::jail::Jail;
-use crate::tenant::{Tenancy, is_replaced, open_for, use_tunnel};
+use crate::tenant::{Tenancy, is_replaced, use_tunnel};
 use crate::working::Working;
 
 /// `replica`: its assignment as a replica, if it serves a model.
@@ -44,6 +44,7 @@ pub(super) fn program(
     mut assignment: CommandAssignment,
     replica: Option<&ServeAssignment>,
     tenancy: Option<&Arc<Tenancy>>,
+    secrets: &TaskSecrets,
     shared: &Surroundings,
 ) -> Program {
     let folders = &shared.folders;
@@ -70,9 +71,10 @@ pub(super) fn program(
     let is_first_on_host = assignment.local_rank == 0 && !is_joining;
     let CommandAssignment { spec, generation, rank, watch, apart, parent, outputs, .. } =
         assignment;
-    let identity =
-        Identity { user: assignment.user, task: Some(TaskId { generation, rank, ..task.clone() }) };
-    let mlflow = mlflow::variables(replica.is_none().then_some(&identity), &spec, shared);
+    let own = Some(TaskId { generation, rank, ..task.clone() });
+    let identity = Identity { user: assignment.user, task: own, worker: String::new() };
+    let run = replica.is_none().then_some((&identity, &secrets.tracking));
+    let mlflow = mlflow::variables(run, &spec, shared);
     let launcher = Launcher::of(&argv);
     // SageMaker passes hyperparameters on as they are.
     let expands_arguments = spec.request.is_none() && replica.is_none();
@@ -81,8 +83,7 @@ pub(super) fn program(
         (spec.sagemaker && model.is_none()).then(|| folders.of_instance(task, &spec, is_joining));
     environment.extend(folders.environment(task, layout.as_ref()));
     let mpi = (is_mpi(&spec.argv) && peers.len() > 1).then(|| {
-        let purpose = format!("mpi {} {generation}", task.workload);
-        let secret = derive_secret(&shared.token, &purpose).reveal().to_owned();
+        let secret = secrets.mpi.reveal().to_owned();
         let folder = folders.folder(&task.workload).join("mpi");
         Mpi { rank: rank.0, peers: peers.clone(), secret, folder }
     });
@@ -108,7 +109,7 @@ pub(super) fn program(
         app.describe(&spec.name, &identity.user, &mut environment);
     }
     let (folder, missing) = site.folder(&spec);
-    let secrets = site.secrets(&spec, generation, client.as_ref());
+    let secrets = site.secrets(&spec, secrets, client.as_ref());
     let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
     let working =
         working.and_then(|(apart, folder)| site.working(folder, apart, parent.as_deref(), is_only));
@@ -376,21 +377,19 @@ impl Site<'_> {
     fn secrets(
         &self,
         spec: &CommandSpec,
-        generation: Generation,
+        given: &TaskSecrets,
         client: Option<&Client>,
     ) -> Result<BTreeMap<String, String>, String> {
-        let Self { task, tenancy, shared, .. } = *self;
-        let project = tenancy.map(|it| it.reach.project.as_str());
+        let Self { tenancy, shared, .. } = *self;
         let mut secrets = BTreeMap::new();
         for (name, sealed) in
             spec.secrets.iter().filter(|it| tenancy.is_none() || !is_replaced(spec, it.0))
         {
-            secrets
-                .insert(name.clone(), open_for(project, &shared.token, name, sealed).ok_or(name)?);
+            let value = given.variable(name, sealed).ok_or(name)?;
+            secrets.insert(name.clone(), value.reveal().to_owned());
         }
         if spec.app {
-            let secret = app_secret(&shared.token, &task.workload, generation);
-            secrets.insert(SECRET_VARIABLE.to_owned(), secret.reveal().to_owned());
+            secrets.insert(SECRET_VARIABLE.to_owned(), given.app.reveal().to_owned());
         }
         match tenancy.zip(client) {
             Some((tenancy, client)) => tenancy.add_credentials(spec, client, shared, &mut secrets),

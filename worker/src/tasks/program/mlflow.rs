@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use api::Secret;
 use api::spec::command::CommandSpec;
 use store::Identity;
 
 use crate::tasks::surroundings::Surroundings;
+use crate::tracking::enclose;
 
 /// Who sets one of these uses another server.
 const CHOICES: [&str; 3] =
     [Identity::URI_VARIABLE, Identity::TOKEN_VARIABLE, "MLFLOW_TRACKING_USERNAME"];
 
 /// They contain a secret, unless the user, or whoever has started the worker, has chosen another server. A replica is no
-/// run, and has no `identity`.
+/// run, and has no identity with the cluster's credentials for it.
 pub(super) fn variables(
-    identity: Option<&Identity>,
+    run: Option<(&Identity, &Secret)>,
     spec: &CommandSpec,
     shared: &Surroundings,
 ) -> BTreeMap<String, String> {
@@ -22,8 +24,11 @@ pub(super) fn variables(
     if is_elsewhere(spec, own) {
         return withheld(spec, own);
     }
-    let Some(identity) = identity else { return BTreeMap::new() };
-    let variables = identity.variables(&shared.tracking_secret, &shared.tracking_url);
+    let Some((identity, credentials)) = run else { return BTreeMap::new() };
+    let mut variables = identity.variables(&shared.tracking_secret, &shared.tracking_url);
+    for (_, own) in variables.iter_mut().filter(|it| it.0 == Identity::TOKEN_VARIABLE) {
+        *own = enclose(&shared.tracking_secret, own, credentials);
+    }
     // MLflow would print links to pages at that port, which has none.
     let quiet = ("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true".to_owned());
     variables.into_iter().chain([quiet]).map(|(name, value)| (name.to_owned(), value)).collect()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::protocol::session::ServeAssignment;
+use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::rules::Watch;
 use api::spec::command::{CommandAssignment, CommandSpec};
 use api::spec::model::Member;
@@ -50,14 +50,17 @@ pub(super) fn programs(
     task: &TaskId,
     serve: &ServeAssignment,
     tenancy: Option<&Arc<Tenancy>>,
+    secrets: &TaskSecrets,
     shared: &Surroundings,
 ) -> Option<Programs> {
     let whole = serve.model.program.as_deref()?;
-    let program = program(task, whole.clone(), serve, tenancy, shared);
+    let program = program(task, whole.clone(), serve, tenancy, secrets, shared);
     let exec = match &serve.model.chain {
         Some(chain) => {
             let members = chain.containers.iter().enumerate();
-            members.map(|member| container(task, member, whole, serve, tenancy, shared)).collect()
+            members
+                .map(|member| container(task, member, whole, serve, tenancy, secrets, shared))
+                .collect()
         }
         None => serde_json::from_slice(&program.input).ok()?,
     };
@@ -71,6 +74,7 @@ fn container(
     whole: &CommandSpec,
     serve: &ServeAssignment,
     tenancy: Option<&Arc<Tenancy>>,
+    secrets: &TaskSecrets,
     shared: &Surroundings,
 ) -> Value {
     let Some(mut spec) = member.fact.program.as_deref().cloned() else { return Value::Null };
@@ -78,7 +82,7 @@ fn container(
     (spec.instance, spec.resources) = (whole.instance.clone(), whole.resources.clone());
     let own = ServeAssignment { model: member.fact.clone(), ..serve.clone() };
     let note = spec.note.clone();
-    let program = program(task, spec, &own, tenancy, shared);
+    let program = program(task, spec, &own, tenancy, secrets, shared);
     let mut exec: Value = serde_json::from_slice(&program.input).unwrap_or_default();
     for place in ["/opt_ml/folder", "/opt_ml/changes", "/container/changes", "/models"] {
         if let Some(Value::String(folder)) = exec.pointer_mut(place) {
@@ -95,6 +99,7 @@ fn program(
     mut spec: CommandSpec,
     serve: &ServeAssignment,
     tenancy: Option<&Arc<Tenancy>>,
+    secrets: &TaskSecrets,
     shared: &Surroundings,
 ) -> Program {
     if let Some(threads) = serve.serving.threads {
@@ -127,5 +132,5 @@ fn program(
         spare: false,
         is_joining: false,
     };
-    command::program(task, command, Some(serve), tenancy, shared)
+    command::program(task, command, Some(serve), tenancy, secrets, shared)
 }

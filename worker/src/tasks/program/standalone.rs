@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::config::{ClusterConfig, StoreSection};
 use api::protocol::data_plane::DataPlane;
 use api::protocol::events::ModelFact;
-use api::protocol::session::ServeAssignment;
+use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::HostResources;
 use api::{Generation, Name, Rank, Secret, TaskId};
 use serde_json::{Value, json};
@@ -77,7 +77,9 @@ impl Standalone {
             share: None,
             serving: Default::default(),
         };
-        let Some(mut programs) = replica::programs(&task, &serve, None, &shared) else {
+        let Some(mut programs) =
+            replica::programs(&task, &serve, None, &TaskSecrets::default(), &shared)
+        else {
             return Ok(Value::Null);
         };
         let all = match &mut programs.exec {
@@ -128,7 +130,6 @@ async fn surroundings(
         data: DataPlane::of(&config),
         store: StoreSection::default(),
         serve: config.serve,
-        token: Secret::new(""),
         access: Default::default(),
         tracking_url: String::new(),
         tracking_secret: Secret::new(""),

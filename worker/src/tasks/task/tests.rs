@@ -72,7 +72,6 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
         archive: Archive::start(store.clone(), opened.logs(), spooler.grown.clone()),
         store: config.store,
         serve: config.serve,
-        token: Secret::new("token"),
         warm: Arc::default(),
         spawner: Spawner::start().expect("starts"),
         ledger: Arc::new(Ledger::new()),

@@ -1,0 +1,145 @@
+//! The identities of workers, and the invitations with which hosts get them. Deleting a record revokes it.
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{are_on, read, row};
+use crate::decision::{Millis, Refusal};
+use crate::kinds::{Hooks, Kind, Plan, RecordOf, Row, View};
+use crate::records::Records;
+
+/// Lets the worker of its name connect without the cluster's token.
+#[derive(Debug)]
+pub struct WorkerIdentity;
+
+/// The hashes of what a worker shows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Hashes {
+    /// Of its key.
+    pub key: String,
+    /// Of its certificate; empty: the cluster has no TLS.
+    pub certificate: String,
+}
+
+/// What is accepted of it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IdentitySpec {
+    /// The newest key and certificate.
+    pub present: Hashes,
+    /// Those before a renewal. They hold until the worker has connected with the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<Hashes>,
+}
+
+impl IdentitySpec {
+    /// The two are files that are copied one after the other, so either may be the former one.
+    pub fn accepts(&self, shown: &Hashes) -> bool {
+        self.has_key(&shown.key) && self.both().any(|it| it.certificate == shown.certificate)
+    }
+
+    /// Whether this is the hash of one of its keys.
+    pub fn has_key(&self, hash: &str) -> bool {
+        self.both().any(|it| it.key == hash)
+    }
+
+    fn both(&self) -> impl Iterator<Item = &Hashes> {
+        self.former.iter().chain([&self.present])
+    }
+}
+
+impl WorkerIdentity {
+    /// How the credentials of tasks name it. A later worker of the same name is another one.
+    pub fn label(record: &RecordOf<Self>) -> String {
+        format!("{}_{}", record.id, record.created_ms)
+    }
+
+    /// Whether the identity with this label still exists.
+    pub(crate) fn holds(records: &Records, label: &str) -> bool {
+        let name = label.split('_').next().unwrap_or_default();
+        read::<Self>(records, name).is_some_and(|found| Self::label(&found) == label)
+    }
+}
+
+impl Kind for WorkerIdentity {
+    const NAME: &'static str = "worker-identity";
+    const IS_ACTIVE: bool = false;
+    const IS_FOR_ADMINISTRATORS: bool = true;
+    const PLURAL: Option<&'static str> = Some("worker identities");
+    const FIRST: [&'static str; 2] = [
+        "While roles are on, each worker can have its own certificate and key.",
+        "cluster invite --uses 1",
+    ];
+    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
+    type Spec = IdentitySpec;
+    type Status = ();
+
+    fn admit(
+        _: &mut RecordOf<Self>,
+        _: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        let text = "a worker can have its own identity only while roles are on: first run `cluster roles on --strict`";
+        if are_on(view.records()) { Ok(()) } else { Err(Refusal::Conflict(text.into())) }
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let reason = match record.spec.former {
+            Some(_) => "renewed: the worker has not connected with its new files yet",
+            None => "valid",
+        };
+        row::<Self>(record, reason, Vec::new())
+    }
+}
+
+/// Counts the hosts that join with one invitation. It is removed when that expires.
+#[derive(Debug)]
+pub struct Invitation;
+
+/// A certificate for a host that is yet to join. Coordinators cannot sign any: they do not have the authority's key.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Issued {
+    /// As in [`Hashes`].
+    pub hash: String,
+    /// It and its key, encrypted with the pass of the invitation.
+    pub sealed: String,
+}
+
+/// Its limits.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct InvitationSpec {
+    /// When it expires.
+    pub expires_ms: u64,
+    /// How many hosts can join.
+    pub uses: u32,
+    /// How many have.
+    pub used: u32,
+    /// Whether they get an identity instead of the token.
+    pub gives_identity: bool,
+    /// One for each use, if they do and the cluster has TLS.
+    pub certificates: Vec<Issued>,
+}
+
+impl Kind for Invitation {
+    const NAME: &'static str = "invitation";
+    const COLUMNS: &'static [&'static str] = &["expires"];
+    const IS_FOR_ADMINISTRATORS: bool = true;
+    const FIRST: [&'static str; 2] =
+        ["An invitation lets a number of hosts join as workers.", "cluster invite --uses 1"];
+    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
+    type Spec = InvitationSpec;
+    type Status = ();
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let InvitationSpec { expires_ms, uses, used, .. } = &record.spec;
+        row::<Self>(record, &format!("used {used} of {uses} times"), vec![json!(expires_ms)])
+    }
+
+    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+        let expires = Millis(record.spec.expires_ms);
+        Plan { wake: Some(expires), is_over: expires <= view.now, ..Plan::default() }
+    }
+}

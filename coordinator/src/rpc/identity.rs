@@ -1,0 +1,113 @@
+//! Workers that have their own certificate and key instead of the token. They can open their session, and ask whether a
+//! workload has ended.
+
+use api::caller::{Caller, Front};
+use api::protocol::command::{Apply, Command, Expected};
+use api::protocol::connect::{REVOKED_KEY, TOKEN_KEY};
+use api::records::Workload;
+use api::spec::Spec;
+use api::{Name, pb};
+use coordinator_core::Records;
+use coordinator_core::kinds::team::identity::{Hashes, IdentitySpec};
+use coordinator_core::kinds::team::{self, WorkerIdentity};
+use coordinator_core::kinds::{Kind, RecordOf};
+use gateway::WorkerCertificate;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use store::{WorkerKey, fingerprint};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
+use tracing::warn;
+
+use crate::leader::leadership::Leadership;
+use crate::rpc::status::refused;
+
+/// What a caller has shown who says that it is a worker.
+#[derive(Clone, Debug)]
+pub(crate) struct Claim {
+    pub(crate) worker: Name,
+    hashes: Hashes,
+}
+
+impl Claim {
+    /// `None`: the request does not have the key of a worker.
+    pub(crate) fn of<T>(request: &Request<T>) -> Option<Self> {
+        let key = WorkerKey::parse(request.metadata().get(TOKEN_KEY)?.to_str().ok()?)?;
+        let certificate = request.extensions().get::<WorkerCertificate>();
+        let certificate = certificate.map(|it| fingerprint(&it.0)).unwrap_or_default();
+        Some(Self { worker: key.worker, hashes: Hashes { key: key.hash, certificate } })
+    }
+
+    /// Its record, if it is true.
+    pub(crate) fn check(&self, records: &Records) -> Result<RecordOf<WorkerIdentity>, Status> {
+        let name = &self.worker;
+        let Some(found) = team::read::<WorkerIdentity>(records, name.as_str()) else {
+            let mut status = Status::unauthenticated(format!(
+                "worker `{name}` was revoked, or belongs to another cluster: join again in an empty folder, or get new \
+                 files with `cluster certs --workers {name}`"
+            ));
+            status.metadata_mut().insert(REVOKED_KEY, MetadataValue::from_static("1"));
+            return Err(status);
+        };
+        if !found.spec.accepts(&self.hashes) {
+            let what = if found.spec.has_key(&self.hashes.key) { "certificate" } else { "key" };
+            return Err(Status::unauthenticated(format!(
+                "the {what} is not the present one of worker `{name}`: copy all three files that `cluster certs --workers \
+                 {name} --renew` writes"
+            )));
+        }
+        Ok(found)
+    }
+
+    /// A worker that has connected with its new files no longer needs the former ones.
+    pub(crate) async fn end_renewal(self, found: RecordOf<WorkerIdentity>, leadership: Leadership) {
+        if found.spec.former.is_none() || found.spec.present != self.hashes {
+            return;
+        }
+        let spec = json!(IdentitySpec { former: None, ..found.spec });
+        let (expected, worker) = (Expected::Revision(found.revision), self.worker);
+        let apply = Apply { expected, ..Apply::new(WorkerIdentity::NAME, worker.clone(), spec) };
+        let (caller, id) = (Caller::token("").at(Front::Cluster, None), store::nonce());
+        if let Err(status) = leadership.request(caller, Command::Apply(apply), id).await {
+            let why = status.message();
+            warn!(%worker, why, "its former key holds until it connects again");
+        }
+    }
+}
+
+/// How the credentials of its tasks name a worker. `claim`: that of its session. Empty: it has the token.
+pub(crate) fn label(claim: Option<&Claim>, records: &Records) -> Result<String, Status> {
+    let found = claim.map(|claim| claim.check(records)).transpose()?;
+    Ok(found.as_ref().map(WorkerIdentity::label).unwrap_or_default())
+}
+
+/// Whether a command can end the session of a worker.
+pub(crate) fn can_revoke(command: &Command) -> bool {
+    match command {
+        Command::Delete { kind, .. } | Command::Apply(Apply { kind, .. }) => {
+            kind == WorkerIdentity::NAME
+        }
+        _ => false,
+    }
+}
+
+/// Answers a worker that wants to free the folder of a workload. It learns only the phase. `None`: it is another command.
+pub(crate) fn answer(
+    records: &Records,
+    command: &Command,
+) -> Option<Result<pb::ExecuteReply, Status>> {
+    let Command::Get { kind, id } = command else { return None };
+    let id = id.strip_prefix('@').filter(|_| Spec::KINDS.contains(&kind.as_str()))?;
+    let found = records.read::<Workload<IgnoredAny>>(kind, id);
+    if let Err(fault) = records.sound() {
+        return Some(Err(refused(fault.into())));
+    }
+    Some(match found {
+        Ok(Some((_, found))) => {
+            let json = json!({ "record": { "status": { "phase": found.status.phase } } });
+            Ok(pb::ExecuteReply { json: json.to_string().into_bytes(), notices: Vec::new() })
+        }
+        Ok(None) => Err(Status::not_found("no such workload")),
+        Err(_) => Err(Status::internal("its record cannot be read")),
+    })
+}
