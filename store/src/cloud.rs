@@ -5,7 +5,9 @@
 mod as_s3;
 mod azure;
 mod google;
+mod lent;
 
+use std::any::Any;
 use std::sync::Arc;
 
 use api::config::{AzureSection, GcsSection, StoreSection};
@@ -21,7 +23,7 @@ use crate::own_bucket::OWN;
 use crate::s3::{Access, install_crypto, signed, variable};
 
 /// What the library can do with both services.
-pub(crate) trait Backend: ObjectStore + MultipartStore + PaginatedListStore {}
+pub(crate) trait Backend: Any + ObjectStore + MultipartStore + PaginatedListStore {}
 
 impl<T: ObjectStore + MultipartStore + PaginatedListStore> Backend for T {}
 

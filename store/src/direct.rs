@@ -21,6 +21,8 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tempfile::TempPath;
 
+use crate::broker::{self, Draft};
+
 /// Largest block of a disk. Memory, position in the file and length must be multiples of it.
 const ALIGNMENT: usize = 4096;
 /// Bytes that are copied, hashed and written at once.
@@ -45,6 +47,14 @@ pub(crate) fn write_file(
     end: impl FnOnce() -> io::Result<Bytes>,
     before: Before<'_>,
 ) -> io::Result<String> {
+    if let Some(key) = broker::key_of(path) {
+        let draft = Draft::create(key)?;
+        // Some file systems have no direct I/O.
+        let _ = set_direct(&draft.file, true);
+        let hash = write_blocks(&draft.file, pieces, end, before)?;
+        before("rename")?;
+        return draft.commit(None, true).map(|()| hash);
+    }
     let folder = path.parent().unwrap_or(root);
     if !folder.is_dir() {
         before("mkdir")?;

@@ -6,6 +6,7 @@
 pub mod ahead;
 pub mod archive;
 mod blocking;
+pub mod broker;
 pub mod buckets;
 mod channels;
 mod cloud;

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
+use crate::broker::{self, Request};
 use crate::buckets::{Buckets, conflict, has_files, make_room, split};
 use crate::encryption::bucket_files::{Reader, Sealer};
 use crate::error::{Attempt, Place, StoreError};
@@ -118,11 +119,11 @@ impl Objects {
             Found::File(path, all) => (path, all),
             Found::Server(bucket, key) => return with_retries(|| bucket.content_type(&key)).await,
         };
-        let read =
-            move || fs::read(all.join(ATTRIBUTES).join(version(&all, &path, &path.metadata()?)));
-        let stored = blocking(read).await.unwrap_or_default();
-        let stored: Value = serde_json::from_slice(&stored).unwrap_or_default();
-        Ok(stored["headers"]["content-type"].as_str().map(str::to_owned))
+        let read = move || match broker::key_of(&path) {
+            Some(key) => broker::value(&Request::ContentType(key)),
+            None => Ok(content_type_of(&all, &path)),
+        };
+        Ok(blocking(read).await.unwrap_or_default())
     }
 
     /// Writes or replaces an object. Nothing changes if the content fails. A bucket that is a folder is created.
@@ -166,6 +167,15 @@ impl Objects {
             };
             let (root, uploads) = (all.clone(), all.join(UPLOADS));
             let failed = |error: io::Error| failed(&root, "write", uri, &error);
+            let refused = |error: io::Error| match error.kind() {
+                ErrorKind::AlreadyExists if !may_replace => taken(uri),
+                _ => failed(error),
+            };
+            let content_type = content_type.map(str::to_owned);
+            if let Some(key) = broker::key_of(&path) {
+                let how = (content_type, may_replace);
+                return broker::write((&path, key), how, content, refused).await;
+            }
             let begin = move || {
                 fs::create_dir_all(&uploads)?;
                 // Processes of other users read it, as far as the umask allows.
@@ -181,17 +191,20 @@ impl Objects {
                     .await
                     .map_err(failed)?;
             }
-            let content_type = content_type.map(str::to_owned);
             let end = move || {
                 draft.write_all(&sealer.finish()?)?;
                 commit(draft, &all, &path, content_type, may_replace)
             };
-            blocking(end).await.map_err(|error| match error.kind() {
-                ErrorKind::AlreadyExists if !may_replace => taken(uri),
-                _ => failed(error),
-            })
+            blocking(end).await.map_err(refused)
         })
     }
+}
+
+/// The content type of the object at `path`. `all`: the folder of all buckets.
+pub(crate) fn content_type_of(all: &Path, path: &Path) -> Option<String> {
+    let stored = fs::read(all.join(ATTRIBUTES).join(version(all, path, &path.metadata().ok()?)));
+    let stored: Value = serde_json::from_slice(&stored.ok()?).ok()?;
+    stored["headers"]["content-type"].as_str().map(str::to_owned)
 }
 
 fn taken(uri: &str) -> StoreError {
@@ -206,7 +219,7 @@ async fn check_absent(bucket: Store, key: String, uri: String) -> Result<Bytes, 
     }
 }
 
-fn commit(
+pub(crate) fn commit(
     draft: NamedTempFile,
     all: &Path,
     path: &Path,
@@ -230,7 +243,7 @@ fn commit(
     path.ancestors().skip(1).take(new_folders + 1).try_for_each(|it| File::open(it)?.sync_all())
 }
 
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

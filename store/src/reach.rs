@@ -5,11 +5,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use api::TaskId;
+use api::protocol::events::ModelFact;
+use api::protocol::session::Assignment;
 use api::protocol::tenant::{Reach, Tenant};
 use api::records::DEFAULT_PROJECT;
 use api::spec::buckets::{bucket_uri, is_object};
 
+use crate::encryption::keyring::MARK;
 use crate::error::StoreError;
+use crate::keys;
 use crate::own_bucket::default_uri;
 
 /// A rank, a replica and `cluster exec` each work for one project.
@@ -47,6 +52,53 @@ pub fn of(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
         denied.push("s3://cohort/projects/".to_owned());
     }
     Reach { project: tenant.project.clone(), allowed, denied }
+}
+
+/// The keys that a task uses in the store, each with whether it is written. Those of folders end with a slash.
+pub fn keys_of(task: &TaskId, assignment: &Assignment) -> Vec<(String, bool)> {
+    fn of_model(model: &ModelFact) -> Vec<(String, bool)> {
+        let members = model.chain.iter().flat_map(|chain| &chain.containers);
+        let keys = members.map(|member| &member.fact.key).chain([&model.key]);
+        keys.map(|key| (key.clone(), false)).collect()
+    }
+    let mut folders = Vec::new();
+    match assignment {
+        Assignment::Train(train) => {
+            let job = &train.spec.name;
+            folders.extend([(keys::checkpoints(job), true), (keys::models(job), true)]);
+        }
+        Assignment::Serve(serve) => {
+            folders.extend(of_model(&serve.model));
+            folders.extend(serve.share.iter().map(|share| (keys::answers(&share.command), true)));
+            folders.extend(serve.queue.clone().map(|queue| (queue, true)));
+        }
+        Assignment::Command(command) => {
+            let spec = &command.spec;
+            folders.push((format!("jobs/{}", task.workload), true));
+            folders.extend(spec.model.iter().flat_map(|given| of_model(&given.fact)));
+            folders.extend(spec.transform.iter().flat_map(|work| of_model(&work.model)));
+        }
+    }
+    folders.retain(|(key, _)| !key.is_empty());
+    let folders = folders.into_iter().map(|(key, is_written)| (key + "/", is_written));
+    folders.chain([(MARK.to_owned(), false)]).collect()
+}
+
+/// The addresses of the data that a task reads or writes, each with whether it is written.
+pub fn addresses_of(assignment: &Assignment) -> Vec<(String, bool)> {
+    let (read, batch): (Vec<String>, _) = match assignment {
+        Assignment::Train(train) => (train.spec.channel_uris().into_values().collect(), None),
+        Assignment::Serve(serve) => {
+            let batch = serve.share.as_ref().map(|share| &share.batch);
+            (serve.model.places().map(str::to_owned).collect(), batch)
+        }
+        Assignment::Command(command) => {
+            let batch = command.spec.transform.as_ref().map(|work| &work.batch);
+            (command.spec.channels.values().cloned().collect(), batch)
+        }
+    };
+    let batch = batch.into_iter().flat_map(|it| [(it.data.clone(), false), (it.output.clone(), true)]);
+    read.into_iter().map(|uri| (uri, false)).chain(batch).collect()
 }
 
 /// From now on, the manifests that this process reads may name only these addresses.

@@ -7,6 +7,7 @@ mod batches;
 pub(crate) mod coordinator;
 mod credentials;
 pub mod issued;
+mod lent;
 mod link;
 mod names;
 mod profile;
@@ -27,6 +28,8 @@ use crate::error::{Place, StoreError};
 use crate::transport::{self, Authorities};
 use batches::Batches;
 use credentials::{KEY_ID, Keys, Source};
+pub(crate) use lent::Lender;
+pub use lent::settle;
 use link::{Connected, Link};
 use profile::{Files, Profile};
 
@@ -185,7 +188,7 @@ fn authorities(section: &S3Section, settings: &Settings) -> Result<Authorities, 
     let Some(file) = settings.ca_bundle.as_ref().filter(|_| is_used) else {
         return Ok(Authorities::default());
     };
-    let problem = match std::fs::read(file) {
+    let problem = match crate::broker::read_setting(file) {
         Ok(pem) if reqwest::Certificate::from_pem_bundle(&pem).is_ok_and(|it| !it.is_empty()) => {
             return Ok(Authorities(pem.into()));
         }
@@ -282,6 +285,9 @@ fn resolve(
         Some(issuer) => Credentials::Profile(Source::Coordinator(issuer.clone())),
         None => match given_keys(section, variable)? {
             Some(keys) => keys,
+            None if crate::broker::is_installed() => {
+                Credentials::Profile(Source::Broker { bucket: bucket.to_owned() })
+            }
             None => found_keys(files, &profile, variable)?,
         },
     };

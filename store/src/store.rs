@@ -30,7 +30,7 @@ use crate::encryption::sealed_store::SealedStore;
 use crate::encryption::sealing::is_encrypted;
 use crate::encryption::store_key::StoreKey;
 use crate::error::{Attempt, Place, StoreError};
-use crate::{local, s3};
+use crate::{broker, local, s3};
 
 /// Largest object that [`Store::get`] reads into memory. Larger ones are read by ranges.
 const GET_BYTES_MAX: u64 = 16 << 30;
@@ -100,8 +100,11 @@ impl Store {
 
     fn open_plain(section: &StoreSection, uri: &str) -> Result<Self, StoreError> {
         let bad = |problem: &str| StoreError::Uri { uri: uri.to_owned(), problem: problem.into() };
-        if let Some(path) = uri.strip_prefix("file://") {
-            let (inner, folder) = local::open(uri, FsPath::new(path))?;
+        if let Some(path) = uri.strip_prefix("file://").map(FsPath::new) {
+            let (inner, folder): (Arc<dyn ObjectStore>, _) = match broker::key_of(path).as_deref() {
+                Some("") => (Arc::new(broker::Folder), path.to_owned()),
+                _ => local::open(uri, path)?,
+            };
             let place = Arc::new(Place::Folder(folder));
             return Ok(Self::plain(inner, Path::default(), place, section.patience.0));
         }
@@ -185,7 +188,8 @@ impl Store {
         &self.place
     }
 
-    /// The folder, if the store is one and does not encrypt: its files can be used directly.
+    /// The folder, if the store is one and does not encrypt: its files can be used directly, by way of
+    /// [`broker::open`] in a rank or replica.
     pub fn plain_folder(&self) -> Option<&FsPath> {
         self.folder().filter(|_| self.keys.is_none())
     }
@@ -405,7 +409,11 @@ impl Store {
             let paths = listed.try_filter_map(choose).boxed();
             self.delete_paths(paths).await?;
             if let Some(folder) = self.folder() {
-                local::remove_leftovers(&folder.join(prefix));
+                match broker::key_of(&folder.join(prefix)) {
+                    // An empty folder does no harm.
+                    Some(key) => drop(broker::ask(&broker::Request::Tidy(key), &[])),
+                    None => local::remove_leftovers(&folder.join(prefix)),
+                }
             }
             Ok(has_deleted || !has_kept)
         })

@@ -10,7 +10,7 @@ mod section;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -290,9 +290,22 @@ fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
+/// Reads a file.
+pub type Reader = fn(&Path) -> io::Result<Vec<u8>>;
+
+static READER: OnceLock<Reader> = OnceLock::new();
+
+/// From now on, this process gets the files from another one, because it may not open them.
+pub fn read_with(reader: Reader) {
+    READER.get_or_init(|| reader);
+}
+
 /// Reads a small file; `what` is its key in cluster.toml.
 pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     let failed = |source| TlsError::File { what, path: path.to_owned(), source };
+    if let Some(read) = READER.get() {
+        return read(path).map_err(failed);
+    }
     if std::fs::metadata(path).map_err(failed)?.len() > PEM_BYTES_MAX {
         return Err(failed(io::Error::other("too large to be a PEM file")));
     }

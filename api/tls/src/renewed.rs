@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::read_file;
 use crate::section::TlsSection;
+use crate::{READER, read_file};
 
 /// The files are read this often even if their times of change are the same, since these can be coarse.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -51,8 +51,9 @@ impl<T: Clone> Renewed<T> {
     pub fn get(&self) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // A change counts at once. Otherwise, after a renewal, this process would refuse peers that have noticed it.
+        // If another process reads the files for this one, their times are unknown.
         if let Some(modified) = self.tls.is_enabled().then(|| modified(&self.tls))
-            && (modified != state.modified || state.read.elapsed() >= INTERVAL)
+            && (modified != state.modified || READER.get().is_some() || state.read.elapsed() >= INTERVAL)
         {
             let files = contents(&self.tls);
             if files != state.files {

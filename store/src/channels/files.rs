@@ -12,6 +12,7 @@ use futures::{Stream, TryStreamExt};
 
 use super::bucket::Object;
 use super::select::{Source, object_of, select};
+use crate::broker;
 use crate::buckets::{find_keys, folder_of, make_room, path_of, split};
 use crate::encryption::bucket_files::Reader;
 use crate::error::{Place, StoreError};
@@ -142,7 +143,7 @@ impl Outputs {
                 return Ok(Self::Server(Store::bucket(section, name)?, key.into()));
             }
         };
-        for folder in [&root, &unfinished] {
+        for folder in [&root, &unfinished].into_iter().filter(|it| broker::key_of(it).is_none()) {
             fs::create_dir_all(folder).map_err(|error| StoreError::host(folder, &error))?;
         }
         Ok(Self::Folder { root, unfinished })
@@ -164,6 +165,9 @@ impl Outputs {
         };
         let (from, to) = (unfinished.join(format!(".{id}-{}", nonce())), root.join(name));
         let failed = |error: io::Error| StoreError::host(&to, &error);
+        if let Some(key) = broker::key_of(&to) {
+            return broker::write((&to, key), (None, true), content, failed).await;
+        }
         let written = async {
             let (mut file, mut content) = (File::create(&from).map_err(failed)?, Box::pin(content));
             while let Some(part) = content.try_next().await? {

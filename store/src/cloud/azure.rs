@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use api::config::AzureSection;
 use api::ids::Secret;
-use object_store::azure::{AzureConfigKey as Key, MicrosoftAzureBuilder};
+use object_store::azure::{AzureCredential, AzureConfigKey as Key, MicrosoftAzureBuilder};
 
+use super::lent::Lent;
 use super::{Backend, Variables, check_offline};
 use crate::error::{Place, StoreError};
 use crate::s3::{check_endpoint, given, is_true, retries};
@@ -58,7 +59,14 @@ pub(super) fn open(
         .with_retry(retries())
         .with_client_options(transport::options(&server))
         .with_http_connector(Authorities::default());
-    let builder = credentials.into_iter().fold(builder, |all, (key, it)| all.with_config(key, it));
+    let has_key = credentials.iter().any(|it| matches!(it.0, Key::AccessKey | Key::SasKey));
+    let builder = match crate::broker::is_installed() && !has_key {
+        true => builder.with_credentials(Arc::new(Lent {
+            bucket: format!("az://{name}"),
+            credential: AzureCredential::BearerToken,
+        })),
+        false => credentials.into_iter().fold(builder, |all, (key, it)| all.with_config(key, it)),
+    };
     let store = builder.build().map_err(|error| place(name, &server).wrong_credentials(&error))?;
     let store: Arc<dyn Backend> = Arc::new(store);
     Ok((store, server))

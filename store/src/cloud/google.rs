@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::config::{GcsSection, StoreSection};
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 
+use super::lent::Lent;
 use super::{Backend, Variables, check_offline};
 use crate::error::{Place, StoreError};
 use crate::s3::{check_endpoint, given, is_true, retries};
@@ -47,8 +48,12 @@ pub(super) fn open(
         .with_client_options(transport::options(&server))
         .with_http_connector(Authorities::default());
     let builder = match credentials {
-        Credentials::File(file) => builder.with_application_credentials(file),
         Credentials::Anonymous => builder.with_skip_signature(true),
+        _ if crate::broker::is_installed() => builder.with_credentials(Arc::new(Lent {
+            bucket: format!("gs://{name}"),
+            credential: |bearer| GcpCredential { bearer },
+        })),
+        Credentials::File(file) => builder.with_application_credentials(file),
         Credentials::Instance if variable(METADATA_VARIABLE).is_some() => builder,
         Credentials::Instance => {
             check_offline("Google's metadata server", "gcs", METADATA_VARIABLE)?;

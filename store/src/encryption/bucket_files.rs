@@ -6,7 +6,7 @@
 //! A file has the format of other objects, but its own first bytes, and its key does not depend on its name, because it gets
 //! there by a rename. Files without these bytes are read as they are: earlier releases or users have put them there.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -76,7 +76,8 @@ impl Folder {
     }
 
     fn refresh(&self, keys: &Keyring) {
-        keys.refresh(fs::read(self.path.with_file_name(MARK)).ok().as_deref());
+        let mark = crate::broker::open(&self.path.with_file_name(MARK)).and_then(io::read_to_string);
+        keys.refresh(mark.ok().as_ref().map(String::as_bytes));
     }
 
     fn open(&self, header: &[u8]) -> io::Result<ObjectKey> {
@@ -100,7 +101,7 @@ fn header_of(file: &File) -> Option<[u8; HEADER_BYTES]> {
 /// The size of the content of a file.
 pub fn size(path: &Path, found: &Metadata) -> u64 {
     let may_be = found.is_file() && !lock(&FOLDERS).is_empty();
-    let header = may_be.then(|| header_of(&File::open(path).ok()?)).flatten();
+    let header = may_be.then(|| header_of(&crate::broker::open(path).ok()?)).flatten();
     header.and(sealing::plain_bytes(found.len())).unwrap_or(found.len())
 }
 
@@ -118,7 +119,7 @@ pub struct Reader {
 impl Reader {
     /// Opens any file. Links can lead out of a bucket and into one, so its content tells whether it is encrypted.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
+        let file = crate::broker::open(path)?;
         let metadata = file.metadata()?;
         let (mut key, mut bytes) = (None, metadata.len());
         let folder = folder_of(path).or_else(|| lock(&FOLDERS).last().cloned());

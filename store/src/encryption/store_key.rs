@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::config::EncryptionSection;
 
+use crate::broker;
 use crate::command::output_of;
 use crate::encryption::sealing::{KEY_BYTES, MasterKey, id_text};
 use crate::error::StoreError;
@@ -37,6 +38,11 @@ impl StoreKey {
     /// If the file or command does not provide a key. The error does not contain their content.
     pub fn load(section: &EncryptionSection) -> Result<Option<Self>, StoreError> {
         let (source, bytes) = match (&section.key_file, section.key_command.as_slice()) {
+            _ if broker::is_installed() && *section != EncryptionSection::default() => {
+                let keys = broker::value::<String>(&broker::Request::StoreKey);
+                let keys = keys.map_err(|error| StoreError::Settings(error.to_string()))?;
+                ("the broker".to_owned(), keys.into_bytes())
+            }
             (file, [program, arguments @ ..]) if file.as_os_str().is_empty() => {
                 let source = format!("store.encryption.key_command `{program}`");
                 let output = output_of(program, arguments, COMMAND_WAIT, OUTPUT_BYTES_MAX)

@@ -38,6 +38,8 @@ pub(super) enum Source {
     Export { profile: String },
     /// Not a profile: a coordinator.
     Coordinator(Issuer),
+    /// Not a profile: the broker of this process.
+    Broker { bucket: String },
 }
 
 /// Provides keys.
@@ -123,6 +125,12 @@ impl Keys {
 impl Source {
     fn load(&self) -> Result<Held, String> {
         match self {
+            Self::Broker { bucket } => {
+                let keys = crate::broker::value(&crate::broker::Request::S3Keys(bucket.clone()));
+                let (key_id, secret_key, token) = keys.map_err(|error| error.to_string())?;
+                let keys = Arc::new(AwsCredential { key_id, secret_key, token });
+                Ok(Held { keys, renew: Some(SystemTime::now() + REREAD), expires: None })
+            }
             Self::Coordinator(_) => Err("these keys are in no profile".into()),
             Self::Files(files) => {
                 let keys = keys_in(&files.read()).map_err(|problem| {

@@ -155,6 +155,7 @@ fn as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assignment> {
         per_host: command.peers.iter().filter(|peer| Some(peer.ip()) == host).count() as u32,
         share: Some(Box::new(Share { batch, command: task.workload.clone(), rank, instances })),
         serving: Default::default(),
+        queue: None,
     }))
 }
 

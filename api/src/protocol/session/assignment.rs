@@ -175,4 +175,7 @@ pub struct ServeAssignment {
     /// How it serves.
     #[serde(default, skip_serializing_if = "Serving::is_plain")]
     pub serving: Serving,
+    /// The key of the folder with the requests of its endpoint, if that is asynchronous and roles are on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<String>,
 }

@@ -259,6 +259,7 @@ impl Leader {
                     gpus,
                     per_host,
                     share: None,
+                    queue: None,
                     // Workers of earlier releases would refuse the hosts.
                     serving: Serving {
                         hosts: Default::default(),

@@ -75,6 +75,7 @@ impl Standalone {
             gpus: has_gpu.into(),
             per_host: 1,
             share: None,
+            queue: None,
             serving: Default::default(),
         };
         let Some(mut programs) =
