@@ -89,6 +89,17 @@ impl Queues {
     }
 }
 
+/// The key of the folder from which the replicas of a workload take their requests, if its endpoint is asynchronous.
+pub(crate) fn folder_of(raft: RaftHandle, workload: &api::Name) -> Option<String> {
+    let view = View { raft: watch::channel(raft).1, store_uri: String::new() };
+    let records = view.records();
+    let read = |kind: &str, id: &str| Some(records.get_live(kind, id)?.json.to_vec());
+    let replicas: ReplicasRecord =
+        serde_json::from_slice(&read(KIND_REPLICAS, workload.as_str())?).ok()?;
+    let record = serde_json::from_slice(&read(KIND_ENDPOINT, &replicas.parent?.id)?).ok()?;
+    Some(view.endpoint_of(&records, record)?.folder(&view.folder()?))
+}
+
 struct View {
     raft: watch::Receiver<RaftHandle>,
     store_uri: String,

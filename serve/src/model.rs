@@ -1,7 +1,6 @@
 //! Loads a trained model: `model.safetensors` and `model.json` side by side.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
@@ -149,7 +148,7 @@ fn sha256_of(weights: &WeightFile) -> String {
 }
 
 fn map(path: &Path) -> Result<Bytes, ServeError> {
-    let mapped = File::open(path).and_then(|file| Bytes::map(&file));
+    let mapped = store::broker::open(path).and_then(|file| Bytes::map(&file));
     mapped.map_err(|source| ServeError::Unreadable { path: path.to_owned(), source })
 }
 

@@ -1,11 +1,13 @@
 //! A model that a program of the user serves: Python functions, or a server of its own.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use api::lock;
 use api::spec::command::PING_VARIABLE;
 use axum::body::Body;
 use axum::extract::Request;
@@ -22,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::container::{Around, Container, Payload, Preferences};
 use crate::error::ServeError;
-use crate::handlers::Handlers;
+use crate::handlers::{Handlers, SOCKET};
 use crate::proxy::Proxy;
 
 /// The number of processes that answer requests, as for SageMaker's containers.
@@ -33,6 +35,9 @@ const ENDING: Duration = Duration::from_secs(2);
 const LAST_LINES: Duration = Duration::from_millis(200);
 /// A longer line of a container is divided.
 const LINE_BYTES_MAX: u64 = 64 << 10;
+
+/// The programs that the broker has started. This process cannot see the broker, nor find them as its children.
+pub(crate) static BROKERED: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// A program that is ready.
 pub(crate) enum Program {
@@ -172,6 +177,9 @@ pub(crate) fn run(
 ) -> impl FnOnce() {
     move || {
         let ended = || {
+            if store::broker::is_installed() {
+                return run_by_broker(&exec, variables);
+            }
             // With a confinement, it sets them itself when it no longer has the rights of the worker.
             let own = exec["environment"].as_object().filter(|_| exec["confinement"].is_null());
             let own = own.into_iter().flatten();
@@ -198,7 +206,7 @@ pub(crate) fn run(
             }
             let status = child.wait();
             let _ = copied.recv_timeout(LAST_LINES);
-            status
+            status.map(|status| status.to_string())
         };
         let text = match ended() {
             Ok(status) => format!("it has ended ({status}); its logs say more"),
@@ -207,6 +215,33 @@ pub(crate) fn run(
         // Nobody is there any more if the server has stopped.
         let _ = failed.blocking_send(ServeError::Program(text));
     }
+}
+
+/// The same in a confined replica, which has no right to start a program in its own view of the files.
+fn run_by_broker(exec: &Value, variables: Vec<(&'static str, String)>) -> io::Result<String> {
+    let (copying, copied) = std::sync::mpsc::channel::<()>();
+    let pipes = match exec["label"].as_str() {
+        Some(label) => vec![
+            labelled(label, io::stdout(), copying.clone())?,
+            labelled(label, io::stderr(), copying.clone())?,
+        ],
+        None => Vec::new(),
+    };
+    let mut files = Vec::from_iter(pipes.iter().map(AsRawFd::as_raw_fd));
+    if files.is_empty() {
+        files.extend([io::stdout().as_raw_fd(), io::stderr().as_raw_fd()]);
+    }
+    files.extend(exec["replica"]["pipe"].as_i64().map(|pipe| pipe as RawFd));
+    let socket = variables.iter().find(|(name, _)| *name == SOCKET);
+    files.extend(socket.and_then(|(_, number)| number.parse::<RawFd>().ok()));
+    let variables = variables.into_iter().map(|(name, it)| (name.to_owned(), it)).collect();
+    let request = store::broker::Request::Start { exec: exec.clone(), variables };
+    let started = store::broker::ask(&request, &files)?;
+    drop((pipes, copying));
+    lock(&BROKERED).extend(started.value.as_u64().map(|id| id as u32));
+    let status = started.file.map(io::read_to_string).transpose()?;
+    let _ = copied.recv_timeout(LAST_LINES);
+    Ok(status.unwrap_or_default())
 }
 
 /// A pipe whose lines go to `log` behind a label. `open` is dropped after the last one.

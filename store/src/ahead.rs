@@ -4,7 +4,6 @@
 //! small enough to stay in the processor's cache while they are read, hashed and copied, and their
 //! memory is reused: allocating new memory for every chunk would take as long as reading it.
 
-use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -79,7 +78,7 @@ async fn fetch(
 fn read_file(path: PathBuf, bytes: u64, reader: usize) -> mpsc::Receiver<Option<Bytes>> {
     let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD / FOLDER_READERS);
     tokio::task::spawn_blocking(move || {
-        let Ok(file) = File::open(path) else { return };
+        let Ok(file) = crate::broker::open(&path) else { return };
         let free = Arc::new(Mutex::new(Vec::new()));
         let own = chunks(bytes, FOLDER_CHUNK_BYTES).skip(reader).step_by(FOLDER_READERS);
         for Range { start, end } in own {

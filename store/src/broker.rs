@@ -136,10 +136,11 @@ pub(crate) fn key_of(path: &Path) -> Option<String> {
 /// # Errors
 /// Also if it is an object that this task may not read.
 pub fn open(path: &Path) -> io::Result<File> {
-    match key_of(path) {
+    // The process may see the buckets of its project.
+    File::open(path).or_else(|error| match key_of(path) {
         Some(key) => file_of(ask(&Request::Open(key), &[])?.file),
-        None => File::open(path),
-    }
+        None => Err(error),
+    })
 }
 
 fn file_of(file: Option<File>) -> io::Result<File> {

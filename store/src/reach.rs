@@ -97,7 +97,8 @@ pub fn addresses_of(assignment: &Assignment) -> Vec<(String, bool)> {
             (command.spec.channels.values().cloned().collect(), batch)
         }
     };
-    let batch = batch.into_iter().flat_map(|it| [(it.data.clone(), false), (it.output.clone(), true)]);
+    let batch =
+        batch.into_iter().flat_map(|it| [(it.data.clone(), false), (it.output.clone(), true)]);
     read.into_iter().map(|uri| (uri, false)).chain(batch).collect()
 }
 

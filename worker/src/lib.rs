@@ -11,6 +11,7 @@
 #![deny(unsafe_code)]
 
 mod credentials;
+mod descriptors;
 mod error;
 mod exec;
 mod host;
@@ -39,5 +40,6 @@ pub use host::procfs;
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use provenance::git::{git_changes, git_state};
 pub use tasks::program::standalone::Standalone;
+pub use tenant::built_in::confine;
 pub use worker::{Worker, WorkerOptions};
 pub use working::replaced_by_several;

@@ -1,13 +1,17 @@
 //! What it means for a task that roles are on: it works for one project.
 //!
-//! - Ranks and replicas are our own code. They keep the rights of the worker, and their addresses are checked.
+//! - Ranks and replicas are our own code, and their addresses are checked. With strict roles they run as the user of their
+//!   project (`built_in.rs`). Otherwise they keep the rights of the worker.
 //! - A program gets credentials of its own, and none of the worker's (`exec/confinement.rs`).
 //! - If the worker is root, a program runs as the user of its project (`jail.rs`), and so do the threads with which the
 //!   worker reads and writes its files (`acting.rs`).
 
 pub(crate) mod acting;
+mod broker;
+pub(crate) mod built_in;
 pub(crate) mod jail;
 pub(crate) mod paths;
+pub(crate) mod private;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -77,8 +81,10 @@ const FORMER_SECRETS: [&str; 5] =
 /// The project of one task on this host.
 pub(crate) struct Tenancy {
     pub(crate) reach: Reach,
-    /// Absent if the worker is not root, or the task is a rank.
+    /// That of its programs. Absent if it has none, or the worker is not root.
     pub(crate) jail: Option<Jail>,
+    /// That of our own rank or replica, if that is confined.
+    pub(crate) built_in: Option<Jail>,
     /// The local paths that our own code reads and writes for it.
     paths: Vec<PathBuf>,
     credential: Credential,
@@ -101,14 +107,18 @@ impl Tenancy {
             Assignment::Serve(serve) => serve.model.program.is_some(),
             Assignment::Command(_) => true,
         };
-        let jail = (has_program && geteuid().is_root()).then(|| {
+        let jail = (geteuid().is_root() && (has_program || tenant.is_strict)).then(|| {
             Jail::new(&tenant, shared.folders.folder(&task.workload), store, secrets.clone())
         });
+        let is_built_in = tenant.is_strict && !matches!(assignment, Assignment::Command(_));
+        let built_in = jail.as_ref().filter(|_| is_built_in).map(|it| it.for_built_in(task));
+        let jail = jail.filter(|_| has_program);
         // The leader's own address would be lost with the leader.
         let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
             reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
             jail,
+            built_in,
             paths: paths::of_assignment(assignment, store),
             credential: Credential {
                 id: given.credential_id.clone(),
@@ -122,7 +132,7 @@ impl Tenancy {
     pub(crate) async fn enter(self: Arc<Self>) -> io::Result<Acting> {
         let prepared = tokio::task::spawn_blocking(move || {
             self.paths.iter().try_for_each(|path| paths::check_all(&self.reach, path))?;
-            self.jail.as_ref().map(Jail::prepare).transpose()?;
+            self.jail.iter().chain(&self.built_in).try_for_each(Jail::prepare)?;
             Ok::<_, io::Error>(self.jail.clone())
         });
         match prepared.await.map_err(io::Error::other)?? {

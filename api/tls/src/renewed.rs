@@ -53,7 +53,9 @@ impl<T: Clone> Renewed<T> {
         // A change counts at once. Otherwise, after a renewal, this process would refuse peers that have noticed it.
         // If another process reads the files for this one, their times are unknown.
         if let Some(modified) = self.tls.is_enabled().then(|| modified(&self.tls))
-            && (modified != state.modified || READER.get().is_some() || state.read.elapsed() >= INTERVAL)
+            && (modified != state.modified
+                || READER.get().is_some()
+                || state.read.elapsed() >= INTERVAL)
         {
             let files = contents(&self.tls);
             if files != state.files {

@@ -60,6 +60,12 @@ fn main() -> ExitCode {
         eprintln!("note: {note}");
     }
     start_logging(&cli.global);
+    if matches!(cli.command, Command::Rank | Command::Replica)
+        && let Err(error) = worker::confine()
+    {
+        eprintln!("error: cannot run as the user of the project: {error}");
+        return ExitCode::from(ExitClass::Internal.code());
+    }
     match cli.command {
         Command::Exec => return commands::exec(),
         Command::StartOnHost(args) => return commands::start_on_host(&args),

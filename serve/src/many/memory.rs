@@ -2,9 +2,16 @@
 
 use std::fs;
 
+use api::lock;
+
+use crate::program::BROKERED;
+
 /// The processes that one has started, and those that they have started.
 fn descendants(process: u32) -> Vec<u32> {
     let (mut found, mut next) = (vec![process], 0);
+    if process == std::process::id() {
+        found.extend(lock(&BROKERED).iter());
+    }
     while let Some(one) = found.get(next) {
         for thread in fs::read_dir(format!("/proc/{one}/task")).into_iter().flatten().flatten() {
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();

@@ -168,7 +168,8 @@ impl Source {
         };
         // There is none if the buckets are folders.
         let _ = tokio::fs::remove_dir_all(copy).await;
-        if store::reach::is_limited() {
+        // A confined replica has the user of its program, which could trace a process that it starts.
+        if store::reach::is_limited() && !store::broker::is_installed() {
             // The program may have another user. If this fails, it says what it cannot read.
             let mut open = std::process::Command::new("chmod");
             open.args(["-R", "a+rX"]).arg(folder);

@@ -52,7 +52,10 @@ impl Rights {
         let in_bucket = object.is_some_and(|it| self.reach.contains(&format!("s3://{it}")));
         is_path(key)
             && (in_bucket && (self.writes_buckets || !is_write)
-                || self.keys.iter().any(|(own, is_written)| fits(own) && (*is_written || !is_write)))
+                || self
+                    .keys
+                    .iter()
+                    .any(|(own, is_written)| fits(own) && (*is_written || !is_write)))
     }
 }
 
@@ -118,7 +121,9 @@ impl Desk {
             Request::ContentType(key) => {
                 json!(content_type_of(&self.folder()?.join(BUCKETS), &self.path(&key, false)?))
             }
-            Request::Setting(path) if self.rights.settings.contains(&path) => json!(fs::read(path)?),
+            Request::Setting(path) if self.rights.settings.contains(&path) => {
+                json!(fs::read(path)?)
+            }
             Request::Setting(path) => return Err(refusal(&path.to_string_lossy())),
             Request::StoreKey => {
                 let loaded = StoreKey::load(&self.section.encryption).map_err(io::Error::other)?;
@@ -195,7 +200,8 @@ impl Desk {
             && uploads.metadata()?.dev() == folder.metadata()?.dev();
         let number = u64::from_str_radix(&nonce(), 16).unwrap_or_default();
         // The library lists no file with such a name.
-        let name = if is_apart { format!(".tmp{number}") } else { format!("{}#{number}", name.display()) };
+        let name =
+            if is_apart { format!(".tmp{number}") } else { format!("{}#{number}", name.display()) };
         let file = tempfile::Builder::new()
             .prefix(&name)
             .rand_bytes(0)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::config::AzureSection;
 use api::ids::Secret;
-use object_store::azure::{AzureCredential, AzureConfigKey as Key, MicrosoftAzureBuilder};
+use object_store::azure::{AzureConfigKey as Key, AzureCredential, MicrosoftAzureBuilder};
 
 use super::lent::Lent;
 use super::{Backend, Variables, check_offline};

@@ -76,7 +76,8 @@ impl Folder {
     }
 
     fn refresh(&self, keys: &Keyring) {
-        let mark = crate::broker::open(&self.path.with_file_name(MARK)).and_then(io::read_to_string);
+        let mark =
+            crate::broker::open(&self.path.with_file_name(MARK)).and_then(io::read_to_string);
         keys.refresh(mark.ok().as_ref().map(String::as_bytes));
     }
 
@@ -236,6 +237,8 @@ pub(crate) fn seal_for(file: &Path, to: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -25,6 +25,7 @@ use super::{ExecPlan, Fetched};
 use crate::tasks::process::input_of;
 use crate::tenant::jail::Jail;
 use crate::tenant::paths::is_stored_data;
+use crate::tenant::private::hide_processes;
 
 const KEY_FILE: &str = "key";
 const CA_FILE: &str = "ca.pem";
@@ -124,6 +125,9 @@ impl Confinement {
         let data = data.map(|(_, path)| path).chain(&fetched.model).chain(&plan.models);
         let data: Vec<PathBuf> = data.chain([&self.program]).cloned().collect();
         jail.enter(&data)?;
+        if jail.is_private() {
+            hide_processes()?;
+        }
         if let Some(network) = &plan.network {
             network.provide_device()?;
         }

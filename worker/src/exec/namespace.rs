@@ -172,6 +172,15 @@ fn escape(path: &Path) -> String {
 
 /// Makes a file or folder read-only.
 pub(crate) fn protect(path: &Path) -> Result<(), Errno> {
+    remount(path, MsFlags::MS_RDONLY)
+}
+
+/// Undoes that for a folder inside of it.
+pub(crate) fn allow_writes(path: &Path) -> Result<(), Errno> {
+    remount(path, MsFlags::empty())
+}
+
+fn remount(path: &Path, access: MsFlags) -> Result<(), Errno> {
     // Something is mounted at the root folder already.
     if path.parent().is_some() {
         bind(path, path)?;
@@ -187,8 +196,7 @@ pub(crate) fn protect(path: &Path) -> Result<(), Errno> {
         (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
     ];
     let kept = kept.iter().filter(|(limit, _)| limits.contains(*limit)).map(|(_, flag)| *flag);
-    let flags =
-        kept.fold(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, MsFlags::union);
+    let flags = kept.fold(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | access, MsFlags::union);
     let nothing = None::<&str>;
     mount(nothing, path, nothing, flags, nothing)
 }

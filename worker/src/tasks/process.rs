@@ -139,6 +139,9 @@ fn start(launch: &Launch) -> io::Result<Started> {
         .spawn(move || {
             // It does not matter if nobody waits for the status.
             let _ = sender.send(waited.wait(child));
+            // As the first process of a container, the worker inherits what the task has left, such as its broker.
+            let left = || waitid(Id::PGid(Pid::from_raw(pid.cast_signed())), WaitPidFlag::WEXITED);
+            while std::process::id() == 1 && left().is_ok() {}
         })
         .inspect_err(|_| group.kill())?;
     let record = admitted.and(record).inspect_err(|_| group.kill())?;

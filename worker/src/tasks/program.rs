@@ -32,6 +32,7 @@ use crate::tasks::app::App;
 use crate::tasks::run_folder::Layout;
 use crate::tasks::surroundings::Surroundings;
 use crate::tenant::Tenancy;
+use crate::tenant::built_in::Plan;
 use crate::working::Working;
 
 /// A program and its part in the cluster.
@@ -39,7 +40,7 @@ use crate::working::Working;
 pub(crate) struct Program {
     pub(crate) path: PathBuf,
     pub(crate) arguments: Vec<String>,
-    /// What it can read on its standard input, unless that is its control socket.
+    /// What it can read on its standard input. If that is its control socket, the orders follow.
     pub(crate) input: Vec<u8>,
     /// Where it runs; absent: where the worker does.
     pub(crate) folder: Option<PathBuf>,
@@ -237,7 +238,7 @@ impl Program {
             Assignment::Train(train) => train.watch.clone(),
             _ => Watch::default(),
         };
-        Self {
+        let mut program = Self {
             inquiry,
             watch,
             path: shared.program.clone(),
@@ -262,6 +263,12 @@ impl Program {
             },
             tenancy,
             ..Self::default()
+        };
+        let jail = program.tenancy.as_ref().and_then(|it| it.built_in.as_ref());
+        if let (Some(jail), Control::Socket { first, .. }) = (jail, &mut program.control) {
+            let is_set = |name: &str| program.environment.contains_key(name);
+            program.input = Plan::input(jail, (task, &shared.program), first, is_set);
         }
+        program
     }
 }

@@ -60,6 +60,7 @@ use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::warm;
 use crate::tenant::acting::Acting;
+use crate::tenant::built_in;
 
 /// Longest report. It must fit into one frame of the session.
 const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
@@ -180,7 +181,9 @@ impl Task {
         // The log stays open until the files and the checkpoint of the process are saved.
         let mut log: Option<Capture> = None;
         let is_ours = self.program.control.is_socket();
-        let many = self.program.tenancy.as_ref().and_then(|it| Some(it.jail.as_ref()?.many(&id)));
+        let tenancy = self.program.tenancy.as_ref();
+        let many =
+            tenancy.and_then(|it| Some(it.jail.as_ref().or(it.built_in.as_ref())?.many(&id)));
         let (now, link) = (self.now.clone(), self.link.clone());
         let cause = self.live(&mut log).await.unwrap_or_else(not_started);
         if let Some(many) = many {
@@ -539,6 +542,9 @@ impl Task {
         // `cluster exec` sets the rest, and changes to the folder.
         let is_confined = self.program.tenancy.is_some() && environment.contains_key(METRICS_FILE);
         environment.retain(|name, _| !is_confined || HARMLESS.contains(&name.as_str()));
+        if control.is_socket() && !input.is_empty() {
+            environment.insert(built_in::VARIABLE.into(), "1".into());
+        }
         let scratch = self.shared.scratch.to_string_lossy().into_owned();
         environment.insert(SCRATCH_VARIABLE.into(), scratch);
         let devices =

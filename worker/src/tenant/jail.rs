@@ -3,6 +3,7 @@
 //! ```text
 //! runs/ID               the user's: the folder of one command
 //! projects/NAME/home    the user's: its caches of packages and images
+//! projects/NAME/built-in   the user's, but only our own ranks and replicas see it: their copies of data
 //! projects/NAME/…       the worker's: models, and the lists of users and groups
 //! ```
 //!
@@ -32,8 +33,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::reach::without_links;
 
+use super::private::{Temporary, replaced};
 use crate::exec::container::delete_changes;
-use crate::exec::namespace::{bind, protect};
+use crate::exec::namespace::{bind, mounts_in, protect};
 use crate::exec::subprocess;
 use crate::host::folder::write_durably;
 use crate::paths::descriptor;
@@ -42,6 +44,10 @@ use crate::paths::descriptor;
 /// reserves begin above.
 const FIRST_ID: u32 = 0x7000_0000;
 const IDS: u32 = 0x0fff_0000;
+/// The group of our own ranks, which no project has.
+pub(super) const RANKS_GROUP: u32 = FIRST_ID + IDS;
+/// With these sockets, processes share a GPU.
+const GPU_SERVICE: &str = "/tmp/nvidia-mps";
 /// The lists in `/etc` that get a line for such a user. Many programs look up their own name.
 const LISTS: [&str; 2] = ["passwd", "group"];
 
@@ -72,7 +78,11 @@ pub(crate) struct Jail {
     /// The folders of the host that the project may read.
     folders: Vec<PathBuf>,
     /// The cluster's secrets, backups and former stores, and the folders of other projects.
-    hidden: Vec<PathBuf>,
+    pub(super) hidden: Vec<PathBuf>,
+    /// The folders of the user that it sees.
+    pub(crate) writable: Vec<PathBuf>,
+    /// Given if roles are strict.
+    temporary: Option<Temporary>,
 }
 
 /// A file or folder that was opened before anything was covered.
@@ -122,7 +132,7 @@ impl User {
 
 impl Jail {
     /// `run`: the folder of the command. `secrets`: the files and folders of the cluster on this host.
-    pub(super) fn new(
+    pub(crate) fn new(
         tenant: &Tenant,
         run: PathBuf,
         store: Option<&Path>,
@@ -137,14 +147,39 @@ impl Jail {
             0 => tenant.project.clone(),
             ms => format!("{}.{ms}", tenant.project),
         };
+        let (user, own) =
+            (User::of(&tenant.project, &folder), worker.join("projects").join(&folder));
+        let memory = format!("{folder}.{}", user.id);
         Self {
-            user: User::of(&tenant.project, &folder),
-            own: worker.join("projects").join(folder),
+            writable: vec![own.join("home"), run.clone()],
+            temporary: tenant.is_strict.then(|| Temporary { folder: run.clone(), memory }),
+            user,
+            own,
             store: store.map(Path::to_owned),
             folders: tenant.folders.clone(),
             hidden: secrets.into_iter().chain(others).chain(closed.map(PathBuf::from)).collect(),
             run,
         }
+    }
+
+    /// The same user for one of our own ranks or replicas. It shares no folder with the project's programs.
+    pub(super) fn for_built_in(&self, task: &TaskId) -> Self {
+        let own = |it: &Temporary| Temporary {
+            folder: self.many(task),
+            memory: format!("{}.built-in", it.memory),
+        };
+        let temporary = self.temporary.as_ref().map(own);
+        Self { writable: vec![self.built_in()], temporary, ..self.clone() }
+    }
+
+    /// The home of these processes.
+    pub(super) fn built_in(&self) -> PathBuf {
+        self.own.join("built-in")
+    }
+
+    /// Whether it has its own temporary folders, and must see only its own processes.
+    pub(crate) fn is_private(&self) -> bool {
+        self.temporary.is_some()
     }
 
     pub(crate) fn home(&self) -> PathBuf {
@@ -156,13 +191,13 @@ impl Jail {
         self.own.join("models")
     }
 
-    /// The same for the many models of one replica.
+    /// The same for what one of our own processes has until it ends, such as the many models of a replica.
     pub(crate) fn many(&self, task: &TaskId) -> PathBuf {
         self.own.join(format!("many/{}.{}.{}", task.workload, task.generation, task.rank))
     }
 
     /// Makes the folders of the user, and closes that of the store.
-    pub(super) fn prepare(&self) -> io::Result<()> {
+    pub(crate) fn prepare(&self) -> io::Result<()> {
         let _alone = lock(&PREPARING);
         self.store.as_deref().map(|store| self.close(store)).transpose()?;
         let mut projects =
@@ -178,7 +213,8 @@ impl Jail {
                 self.refusal(&format!("project `{other}` has the same number, {}", self.user.id))
             );
         }
-        for folder in [self.home(), self.run.clone()] {
+        // The owner of the home tells which project has this number.
+        for folder in self.writable.iter().cloned().chain([self.home()]) {
             DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
             // It may be from before roles were on.
             if !is_ours(folder.clone()) {
@@ -187,8 +223,11 @@ impl Jail {
                 give(&folder, &self.user).map_err(|error| self.refusal(&error.to_string()))?;
             }
         }
-        // The folders that were used last are not removed.
-        File::open(&self.run)?.set_modified(SystemTime::now())?;
+        if self.writable.contains(&self.run) {
+            // The folders that were used last are not removed.
+            File::open(&self.run)?.set_modified(SystemTime::now())?;
+        }
+        self.temporary.as_ref().map(Temporary::prepare).transpose()?;
         let User { name, id, has_account, .. } = &self.user;
         let lines = [
             format!("{name}:x:{id}:{id}::{}:/bin/sh", self.home().display()),
@@ -256,7 +295,15 @@ impl Jail {
         let mut shown: Vec<Shown> = folders
             .filter(|it| !private.iter().any(|private| it.real.starts_with(private)))
             .collect();
-        let own = [(self.home(), true), (self.run.clone(), true)];
+        let mut temporary = self.temporary.as_ref().map_or(Ok(Vec::new()), Temporary::open)?;
+        // An administrator can give a project such a folder of the host.
+        temporary.retain(|(_, seen)| {
+            !shown.iter().any(|it| it.real.parent().is_some() && seen.starts_with(&it.real))
+        });
+        // Any user could have put a link there.
+        let service = Shown::open(Path::new(GPU_SERVICE), true).ok();
+        shown.extend(service.filter(|it| self.is_private() && it.real == it.given));
+        let own = self.writable.iter().map(|path| (path.clone(), true));
         for (path, is_writable) in data.iter().map(|path| (path.clone(), false)).chain(own) {
             shown.push(Shown::open(&path, is_writable).map_err(named("open", &path))?);
         }
@@ -274,11 +321,15 @@ impl Jail {
                 if path.is_dir() { self.cover(path) } else { bind(Path::new("/dev/null"), path) };
             covered.map_err(io::Error::from).map_err(named("hide", path))?;
         }
+        for (own, seen) in &temporary {
+            bind(&descriptor(own), seen).map_err(io::Error::from).map_err(named("mount", seen))?;
+        }
+        let temporary = Vec::from_iter(temporary.into_iter().map(|(_, seen)| seen));
         shown.sort_by(|one, other| one.real.cmp(&other.real));
         for one in shown.iter().filter(|one| one.real.parent().is_some()) {
-            self.show(one, &one.real).map_err(named("mount", &one.real))?;
+            self.show(one, &one.real, &temporary).map_err(named("mount", &one.real))?;
             if one.given != one.real {
-                self.show(one, &one.given).map_err(named("mount", &one.given))?;
+                self.show(one, &one.given, &temporary).map_err(named("mount", &one.given))?;
             }
         }
         // Also what it writes to `/tmp` is closed to other projects.
@@ -298,21 +349,35 @@ impl Jail {
         )
     }
 
-    /// Mounts something at `to`, and covers the folders above that the user cannot enter.
-    fn show(&self, shown: &Shown, to: &Path) -> io::Result<()> {
+    /// Mounts something at `to`, and covers the folders above that the user cannot enter. `temporary`: the folders in which
+    /// other processes of the job create the same places, and its programs could put links.
+    fn show(&self, shown: &Shown, to: &Path, temporary: &[PathBuf]) -> io::Result<()> {
+        let create = |path: &Path, is_folder: bool| {
+            let created = match is_folder {
+                _ if path.exists() => Ok(()),
+                true => fs::create_dir(path),
+                false => File::create_new(path).map(drop),
+            };
+            if !temporary.iter().any(|folder| path.parent() == Some(folder.as_path())) {
+                return created.or_else(|error| if path.exists() { Ok(()) } else { Err(error) });
+            }
+            // What is mounted there already may have any owner, but cannot be replaced.
+            let found = path.symlink_metadata()?;
+            let is_mounted =
+                || mounts_in(path.parent().unwrap_or(path)).iter().any(|it| it == path);
+            match found.uid() == 0 && found.mode() & 0o002 == 0 || is_mounted() {
+                true => Ok(()),
+                false => Err(replaced(path)),
+            }
+        };
         let above: Vec<&Path> = to.ancestors().skip(1).filter(|it| it.parent().is_some()).collect();
         for folder in above.into_iter().rev() {
-            match folder.metadata() {
-                Ok(found) if self.user.may_enter(&found) => {}
-                Ok(_) => self.cover(folder)?,
-                Err(_) => fs::create_dir(folder)?,
+            create(folder, true)?;
+            if !self.user.may_enter(&folder.metadata()?) {
+                self.cover(folder)?;
             }
         }
-        match to.exists() {
-            true => {}
-            false if shown.opened.metadata()?.is_dir() => fs::create_dir(to)?,
-            false => drop(File::create_new(to)?),
-        }
+        create(to, shown.opened.metadata()?.is_dir())?;
         bind(&descriptor(&shown.opened), to)?;
         if !shown.is_writable {
             protect(to)?;

@@ -59,10 +59,15 @@ impl Term {
         session: SessionId,
         mut message: CoordinatorMessage,
     ) -> Result<(), TermEnded> {
-        if let CoordinatorMessage::Start { task, tenant, .. } = &mut message {
+        if let CoordinatorMessage::Start { task, tenant, assignment, .. } = &mut message {
             let url = || self.options.http.get();
             *tenant =
                 coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
+            if let (Assignment::Serve(serve), Some(_)) = (assignment.as_mut(), tenant.as_ref())
+                && serve.serving.asynchronous.is_some()
+            {
+                serve.queue = crate::queues::folder_of(self.options.raft.clone(), &task.workload);
+            }
         }
         if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
             let generation = assignment.generation();

@@ -1,26 +1,21 @@
 //! Reads a request of a checkpoint connection: a line of JSON, perhaps with the descriptor of a buffer.
 
-#![allow(unsafe_code, reason = "`nix` returns received descriptors as numbers")]
-
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, IoSliceMut};
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::sync::Arc;
 
 use api::Step;
 use checkpoint::PlacedPiece;
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use serde::Deserialize;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::descriptors;
+
 /// Bytes that are read at once. Each request counts as at least so many.
 const CHUNK_BYTES: u32 = 32 << 10;
-/// Most descriptors in one message of Linux. With less room, some could be opened and never closed.
-const DESCRIPTORS_MAX: usize = 253;
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -74,7 +69,8 @@ pub(super) async fn receive(
     let (mut line, mut buffer, mut permit) = (Vec::new(), None, take()?);
     let mut chunk = vec![0; CHUNK_BYTES as usize];
     while line.last() != Some(&b'\n') {
-        let read = stream.async_io(Interest::READABLE, || read(stream, &mut chunk)).await;
+        let read =
+            stream.async_io(Interest::READABLE, || descriptors::receive(stream, &mut chunk)).await;
         let Ok((bytes @ 1.., mut files)) = read else { return Ok(None) };
         if buffer.is_none() {
             buffer = files.pop_if(|file| fcntl(&*file, FcntlArg::F_GET_SEALS).is_ok());
@@ -93,19 +89,4 @@ pub(super) async fn receive(
     let request = tokio::task::spawn_blocking(parse).await.map_err(|error| error.to_string())?;
     let request = request.map_err(|error| format!("this is no request: {error:.300}"))?;
     Ok(Some(Received { request, buffer, permit }))
-}
-
-fn read(stream: &UnixStream, chunk: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
-    let mut space = nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]);
-    let mut chunks = [IoSliceMut::new(chunk)];
-    let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let message = recvmsg::<()>(stream.as_raw_fd(), &mut chunks, Some(&mut space[..]), flags)?;
-    let mut files = Vec::new();
-    for control in message.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(descriptors) = control {
-            // SAFETY: the kernel has just opened them for this call, so nothing else owns them.
-            files.extend(descriptors.into_iter().map(|it| unsafe { File::from_raw_fd(it) }));
-        }
-    }
-    Ok((message.bytes, files))
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -29,8 +30,13 @@ impl Task {
         let (_, nothing) = mpsc::channel(1);
         let orders = std::mem::replace(&mut self.orders, nothing);
         if let (Control::Socket { first, .. }, Some(control)) = (&self.program.control, control) {
-            let (read, write) = UnixStream::from_std(control)?.into_split();
-            let writer = tokio::spawn(write_orders(write, (**first).clone(), orders));
+            let (read, mut write) = UnixStream::from_std(control)?.into_split();
+            let (input, first) = (self.program.input.clone(), (**first).clone());
+            let writer = tokio::spawn(async move {
+                // If the process has ended, so does its task.
+                let _ = write.write_all(&input).await;
+                write_orders(write, first, orders).await;
+            });
             return Ok((tokio::spawn(reader.run(read, None)), writer, None));
         }
         let program = ProgramOrders {

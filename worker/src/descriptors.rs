@@ -1,0 +1,47 @@
+//! Passes open files through a socket.
+
+#![allow(unsafe_code, reason = "`nix` returns received descriptors as numbers")]
+
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+
+use nix::errno::Errno;
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+
+/// Most descriptors in one message of Linux. With less room, some could be opened and never closed.
+const DESCRIPTORS_MAX: usize = 253;
+
+/// Sends one byte with these files.
+pub(crate) fn send(socket: &impl AsRawFd, files: &[RawFd]) -> io::Result<()> {
+    let attached = Vec::from_iter((!files.is_empty()).then_some(ControlMessage::ScmRights(files)));
+    let (byte, flags) = ([IoSlice::new(b"\0")], MsgFlags::MSG_NOSIGNAL);
+    loop {
+        match sendmsg::<()>(socket.as_raw_fd(), &byte, &attached, flags, None) {
+            Err(Errno::EINTR) => {}
+            sent => return Ok(sent.map(drop)?),
+        }
+    }
+}
+
+/// Reads some bytes. Returns their number, and the files that came with them.
+pub(crate) fn receive(socket: &impl AsRawFd, chunk: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
+    loop {
+        let mut space = nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]);
+        let mut chunks = [IoSliceMut::new(chunk)];
+        let flags = MsgFlags::MSG_CMSG_CLOEXEC;
+        let message = recvmsg::<()>(socket.as_raw_fd(), &mut chunks, Some(&mut space[..]), flags);
+        let message = match message {
+            Err(Errno::EINTR) => continue,
+            message => message?,
+        };
+        let mut files = Vec::new();
+        for control in message.cmsgs()? {
+            if let ControlMessageOwned::ScmRights(descriptors) = control {
+                // SAFETY: the kernel has just opened them for this call, so nothing else owns them.
+                files.extend(descriptors.into_iter().map(|it| unsafe { File::from_raw_fd(it) }));
+            }
+        }
+        return Ok((message.bytes, files));
+    }
+}
