@@ -9,6 +9,8 @@
 # The hosts get the keys, the region, the endpoint and the certificate authority of S3 from the AWS_* variables of this
 # shell, and COHORT_OFFLINE.
 # COHORT_NAMES has more names of the coordinators, separated by commas, such as that of a load balancer.
+# COHORT_IDENTITIES=on gives the hosts without a coordinator their own identity instead of the token, also in later runs.
+# The cluster must run then, with roles on.
 # COHORT_HTTP=open opens the HTTP port of a cluster that an earlier release has installed.
 set -euo pipefail
 umask 077
@@ -186,19 +188,40 @@ if [ "${WAIT:-}" ]; then
 fi
 INSTALL
 
+# Prints the name of the worker on the host $1.
+worker() {
+    local name=${1##*@}
+    sed 's/[^a-z0-9]/-/g; s/^-*//' <<<"${name,,}" | cut -c-63 | sed 's/-*$//'
+}
+
+# Before any coordinator is restarted.
+if [ "${COHORT_IDENTITIES:-}" = on ] || [ -e "$dir/identities" ]; then
+    for host; do
+        if [[ $members != *"address = $(address "$host")"* ]]; then
+            cluster --config "$dir/cluster.toml" certs --output "$dir" --workers "$(worker "$host")" >/dev/null
+        fi
+    done
+    touch "$dir/identities"
+fi
+
 for host; do
-    name=${host##*@} node=1 services=cohort@worker
+    name=$(worker "$host") node=1 services=cohort@worker
     before=${members%%"address = $(address "$host")"*}
     if [ "$before" != "$members" ]; then
         node=${before##*node = } node=${node%%,*} services="cohort@coordinator $services"
     fi
-    name=$(sed 's/[^a-z0-9]/-/g; s/^-*//' <<<"${name,,}" | cut -c-63 | sed 's/-*$//')
     { config . "$node" "$name" && http "$host"; } >"$dir/host.toml"
     # The last host waits until the cluster answers.
     wait=
     if [ "$host" = "${*: -1}" ]; then wait=1; fi
+    secrets=(token host.pem host.key)
+    if [ -e "$dir/identities" ] && [ "$services" = cohort@worker ]; then
+        secrets=(--transform 's/^worker-.*\.token$/token/; s/^worker-.*\./host./' "worker-$name".{token,pem,key})
+        # Its key cannot ask the cluster.
+        wait=
+    fi
     # shellcheck disable=SC2029
-    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml token ca.pem s3-ca.pem host.pem host.key |
+    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |
         ssh -- "$host" "mkdir -p cohort && cd cohort && tar -xzp --no-same-owner && WAIT=$wait bash install.sh $services"
     echo "$host: $services"
 done

@@ -243,7 +243,10 @@ impl Fields<'_> {
         self.run("key list", "");
         self.run("roles close", "s3://backups/monday");
         self.run("roles open", "s3://backups/monday");
-        for change in ["roles on", "roles show", "roles off"] {
+        self.run("roles on", "");
+        self.run("certs", "--output identities --workers w9");
+        self.run("revoke", "w9");
+        for change in ["roles show", "roles off"] {
             self.run(change, "");
         }
         let login = crate::teams::login(

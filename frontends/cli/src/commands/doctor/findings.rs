@@ -104,6 +104,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     report.clocks(facts, &answering);
     if let Some(team) = &facts.team {
         report.workers(team, &answering);
+        report.tokens(team, &answering);
         report.buckets(team, &answering);
     }
     let mut all = report.0;
@@ -365,6 +366,18 @@ impl Report {
                 _ => (Passed, "connected", ""),
             };
             self.add(Check::Workers, state, &shown, detail, advice);
+        }
+    }
+
+    /// On one machine, the workers are next to the coordinator's token anyway.
+    fn tokens(&mut self, team: &Team, answering: &[&Contact]) {
+        if !team.are_roles_on || !answering.iter().any(|it| it.is_public) {
+            return;
+        }
+        for worker in team.workers.iter().filter(|it| it.attached && !it.has_identity) {
+            let detail = "it has the cluster's token, so its host can do everything, and cannot be revoked";
+            let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
+            self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
         }
     }
 

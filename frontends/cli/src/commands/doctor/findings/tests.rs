@@ -37,6 +37,7 @@ fn healthy() -> Facts {
     let worker = |name: &str| {
         let view = json!({
             "name": name, "host": name, "slots": 1, "used": 0, "attached": true, "lease_ms": 1, "tasks": [],
+            "has_identity": true,
         });
         serde_json::from_value::<WorkerView>(view).expect("a worker")
     };
