@@ -1,12 +1,16 @@
 //! Workers that have their own certificate and key instead of the token. They can open their session, and ask whether a
 //! workload has ended.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
 use api::caller::{Caller, Front};
 use api::protocol::command::{Apply, Command, Expected};
 use api::protocol::connect::{REVOKED_KEY, TOKEN_KEY};
+use api::protocol::session::{TaskEvent, WorkerMessage};
 use api::records::Workload;
 use api::spec::Spec;
-use api::{Name, pb};
+use api::{Name, lock, pb};
 use coordinator_core::Records;
 use coordinator_core::kinds::team::identity::{Hashes, IdentitySpec};
 use coordinator_core::kinds::team::{self, WorkerIdentity};
@@ -27,6 +31,8 @@ use crate::rpc::status::refused;
 pub(crate) struct Claim {
     pub(crate) worker: Name,
     hashes: Hashes,
+    /// Those of which it is known to have had a task.
+    workloads: Arc<Mutex<BTreeSet<Name>>>,
 }
 
 impl Claim {
@@ -35,7 +41,8 @@ impl Claim {
         let key = WorkerKey::parse(request.metadata().get(TOKEN_KEY)?.to_str().ok()?)?;
         let certificate = request.extensions().get::<WorkerCertificate>();
         let certificate = certificate.map(|it| fingerprint(&it.0)).unwrap_or_default();
-        Some(Self { worker: key.worker, hashes: Hashes { key: key.hash, certificate } })
+        let hashes = Hashes { key: key.hash, certificate };
+        Some(Self { worker: key.worker, hashes, workloads: Arc::default() })
     }
 
     /// Its record, if it is true.
@@ -57,6 +64,40 @@ impl Claim {
             )));
         }
         Ok(found)
+    }
+
+    /// The leader gives it a task of this workload.
+    pub(crate) fn give(&self, workload: &Name) {
+        lock(&self.workloads).insert(workload.clone());
+    }
+
+    /// Takes log lines and checkpoints of other workloads out of a message. The leader compares other reports with its placements.
+    pub(crate) fn confine(&self, message: &mut WorkerMessage, records: &Records) {
+        match message {
+            WorkerMessage::Logs { task, lines } if !self.has(&task.workload, records) => {
+                lines.clear()
+            }
+            WorkerMessage::Task { task, event: TaskEvent::Saved { fact } }
+                if fact.is_some() && !self.has(&task.workload, records) =>
+            {
+                warn!(worker = %self.worker, %task, "ignored a checkpoint of a task that is not the worker's");
+                *fact = None;
+            }
+            _ => {}
+        }
+    }
+
+    fn has(&self, workload: &Name, records: &Records) -> bool {
+        let is_placed = |kind| {
+            let found = records.get_live(kind, workload.as_str());
+            let found =
+                found.and_then(|it| serde_json::from_slice::<Workload<IgnoredAny>>(&it.json).ok());
+            found.is_some_and(|it| it.status.gang.iter().any(|place| place.worker == self.worker))
+        };
+        // An earlier session may have started it.
+        let mut known = lock(&self.workloads);
+        known.contains(workload)
+            || (Spec::KINDS.into_iter().any(is_placed) && known.insert(workload.clone()))
     }
 
     /// A worker that has connected with its new files no longer needs the former ones.
@@ -110,4 +151,31 @@ pub(crate) fn answer(
         Ok(None) => Err(Status::not_found("no such workload")),
         Err(_) => Err(Status::internal("its record cannot be read")),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use api::protocol::session::{LogLine, LogStream};
+    use api::{Generation, Rank, TaskId};
+
+    use super::*;
+
+    #[test]
+    fn a_worker_adds_lines_only_to_the_logs_of_its_own_workloads() {
+        let name = |text: &str| text.parse::<Name>().expect("a name");
+        let claim =
+            Claim { worker: name("w1"), hashes: Hashes::default(), workloads: Arc::default() };
+        claim.give(&name("own"));
+        for (workload, expected) in [("own", 1), ("other", 0)] {
+            let task =
+                TaskId { workload: name(workload), generation: Generation(1), rank: Rank(0) };
+            let line =
+                LogLine { sequence: 0, time_ms: 0, stream: LogStream::Stdout, text: "a".into() };
+            let mut message = WorkerMessage::Logs { task, lines: vec![line] };
+            claim.confine(&mut message, &Records::default());
+            assert!(
+                matches!(message, WorkerMessage::Logs { lines, .. } if lines.len() == expected)
+            );
+        }
+    }
 }

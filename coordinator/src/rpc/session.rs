@@ -262,7 +262,10 @@ impl Reader {
                 }
             };
             let Some(frame) = frame else { return Ok(()) };
-            let (sequence, message) = parse(&frame)?;
+            let (sequence, mut message) = parse(&frame)?;
+            if let Some(claim) = &self.handle.claim {
+                claim.confine(&mut message, &self.service.peers.raft.records());
+            }
             if sequence <= last {
                 return Err(Status::invalid_argument(format!(
                     "frame {sequence} came after frame {last}: the numbers must increase"

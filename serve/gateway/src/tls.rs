@@ -14,7 +14,6 @@ use axum::middleware::Next;
 use axum::response::Response;
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use subtle::ConstantTimeEq;
 
 use crate::connection::WorkerCertificate;
 use crate::refusal::refuse;
@@ -34,9 +33,9 @@ pub fn mark_as_own(headers: &mut HeaderMap) {
 /// For a listener with [`replica_tls`]: the certificate of a worker does not let anybody call a model or an app.
 pub async fn refuse_workers(mut request: Request, next: Next) -> Response {
     let shown = request.headers_mut().remove(OWN_HEADER);
-    let is_own = shown.is_some_and(|shown| {
-        OWN.as_ref().is_some_and(|own| own.as_bytes().ct_eq(shown.as_bytes()).into())
-    });
+    // The time of comparing hashes says nothing of the secret.
+    let hash = |value: &HeaderValue| store::fingerprint(value.as_bytes());
+    let is_own = shown.is_some_and(|shown| OWN.as_ref().map(hash) == Some(hash(&shown)));
     match is_own || request.extensions().get::<WorkerCertificate>().is_none() {
         true => next.run(request).await,
         false => {

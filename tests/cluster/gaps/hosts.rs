@@ -40,7 +40,8 @@ fn says(finished: &Finished, text: &str) {
 fn start_cluster(folder: &Path, count: usize) -> (PathBuf, Vec<u16>, Vec<Running>) {
     make_certificates(folder);
     let ports = free_ports(count);
-    let config = |node| write_config(folder, &format!("c{node}"), node, (ADDRESS, &ports), SETTINGS);
+    let config =
+        |node| write_config(folder, &format!("c{node}"), node, (ADDRESS, &ports), SETTINGS);
     let running = Vec::from_iter((1..=count).map(|node| start_coordinator(&config(node))));
     let root = folder.join("c1.toml");
     eventually("a leader", || (ask(&root, &["jobs"]).code == 0).then_some(()));
@@ -134,7 +135,10 @@ fn an_invitation_admits_only_so_many_hosts() {
     assert_eq!(certificates.len(), 2, "each has its own");
 
     does(&root, "roles on --strict", 0);
-    says(&join(folder, "late", "early", "late").finish().expect_code(DENIED), "would give the token");
+    says(
+        &join(folder, "late", "early", "late").finish().expect_code(DENIED),
+        "would give the token",
+    );
 }
 
 #[test]
@@ -182,7 +186,8 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
     fs::create_dir(&data).expect("created");
     does(&root, &format!("project set default --folder {}", data.display()), 0);
     let job = small_job(&data, "");
-    let mut long = submit(&job, &root, &["name=long", "resources.ranks=2", "stop.max_steps=1000000"]);
+    let mut long =
+        submit(&job, &root, &["name=long", "resources.ranks=2", "stop.max_steps=1000000"]);
     long.wait_for_step(1);
     give_own("former", "w1");
     does(&root, &format!("{certs} w1 --renew"), 0);
@@ -214,7 +219,12 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"]);
         curl.args(["--cacert", "ca.pem", "--resolve", &format!("cohort-worker:{port}:{ADDRESS}")]);
-        curl.args(["--cert", &format!("{certificate}.pem"), "--key", &format!("{certificate}.key")]);
+        curl.args([
+            "--cert",
+            &format!("{certificate}.pem"),
+            "--key",
+            &format!("{certificate}.key"),
+        ]);
         run(curl.arg(format!("https://cohort-worker:{port}/ping")).current_dir(&tls)).stdout
     };
     assert_eq!([ping("host"), ping("worker-w2")], ["200", "403"]);

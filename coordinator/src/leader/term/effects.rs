@@ -100,6 +100,7 @@ impl Term {
             let project = tenant.as_ref().map(|it| it.project.as_str());
             let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);
             *secrets = Some(Box::new(made));
+            handle.claim.iter().for_each(|claim| claim.give(&task.workload));
         }
         handle.send(message);
         Ok(())

@@ -375,7 +375,8 @@ impl Report {
             return;
         }
         for worker in team.workers.iter().filter(|it| it.attached && !it.has_identity) {
-            let detail = "it has the cluster's token, so its host can do everything, and cannot be revoked";
+            let detail =
+                "it has the cluster's token, so its host can do everything, and cannot be revoked";
             let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
             self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
         }
