@@ -237,6 +237,10 @@ impl Coordinator {
         let index = Index::open(&folder, &config.cluster.id)
             .map_err(|error| CoordinatorError::Serve(error.to_string()))?;
         let shutdown = CancellationToken::new();
+        if is_active {
+            let saving = crate::token_file::follow(keys.clone(), config.cluster.token_file.clone());
+            tokio::spawn(shutdown.clone().run_until_cancelled_owned(saving));
+        }
         let (leaderships_sender, leaderships) = watch::channel(None);
         let node = config.coordinator.node;
         let loader = Loader::new(index.clone(), Segments(store.clone()));

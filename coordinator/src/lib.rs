@@ -26,6 +26,7 @@ mod queues;
 mod raft_node;
 mod rpc;
 pub mod task_handlers;
+mod token_file;
 
 pub use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 pub use coordinator_error::CoordinatorError;
@@ -36,3 +37,4 @@ pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
     StartError, StopReason, check_format, unpack_records,
 };
+pub use token_file::replace_token;

@@ -146,6 +146,13 @@ pub enum Command {
         /// The secret.
         value: crate::ids::Secret,
     },
+    /// Lists, renews or retires tokens or signing keys. The answer is an [`Answer`](super::renewal::Answer).
+    Renewal {
+        /// Which of the two.
+        subject: super::renewal::Subject,
+        /// What is done.
+        step: super::renewal::Step,
+    },
     /// Reads or verifies a part of the audit log. The answer is a [`Page`](crate::audit::Page).
     Audit {
         /// Which part.
@@ -215,6 +222,7 @@ impl Command {
             Self::List { .. } => "list",
             Self::Whoami => "whoami",
             Self::Seal { .. } => "seal",
+            Self::Renewal { .. } => "renewal",
             Self::Audit { .. } => "audit",
             Self::RecordAudit { .. } => "witness",
             Self::Cost { .. } => "cost",

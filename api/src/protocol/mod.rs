@@ -14,6 +14,7 @@ pub mod invitation;
 pub mod members;
 pub mod offload;
 pub mod query;
+pub mod renewal;
 pub mod session;
 pub mod tenant;
 

@@ -28,6 +28,8 @@ use crate::leader::cost;
 use crate::leader::leadership::Leadership;
 use crate::raft_node::RaftHandle;
 use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
+use crate::rpc::peers::Peers;
+use crate::rpc::renewal::Renewal;
 use crate::rpc::reply::{find, find_any, listed, recorded, to_json};
 use crate::rpc::status::refused;
 
@@ -46,6 +48,8 @@ pub(crate) struct Commands {
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
     pub(crate) store: StoreSection,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) token_file: std::path::PathBuf,
 }
 
 impl Commands {
@@ -110,6 +114,18 @@ impl Commands {
             Command::Queued { node, folders } => {
                 leadership.reporters.hear(*node, folders);
                 return reply(to_json(&()));
+            }
+            Command::Renewal { subject, step } => {
+                let renewal = Renewal {
+                    entrance,
+                    peers: &self.peers,
+                    leadership: &leadership,
+                    token_file: &self.token_file,
+                    caller: &rights.caller,
+                    request_id: &request_id,
+                    subject: *subject,
+                };
+                return reply(to_json(&renewal.take(*step).await?));
             }
             Command::Whoami => {
                 return reply(to_json(&Rights { store_uri: entrance.store_uri.clone(), ..rights }));
@@ -242,6 +258,7 @@ pub(crate) fn target(command: &Command) -> String {
         Command::Drain { worker, .. }
         | Command::Undrain { worker }
         | Command::ForgetWorker { worker } => format!("worker/{worker}"),
+        Command::Renewal { subject, .. } => subject.command().to_owned(),
         Command::Log(log) => format!("run/{}", log.run),
         Command::Experiment(edit) => {
             let name = edit.id.as_deref().or(edit.title.as_deref());

@@ -56,6 +56,8 @@ pub(crate) enum LeaderInput {
     Audit { writes: Vec<Write>, events: Vec<Event>, reply: oneshot::Sender<()> },
     /// The next step of a change of the coordinators. The reply follows its commit; false: another step was faster.
     Members { next: Members, reply: oneshot::Sender<bool> },
+    /// Replaces the record of the signing keys. The reply follows the commit; false: it was no longer `former`.
+    Keys { former: Option<Arc<[u8]>>, next: Vec<u8>, reply: oneshot::Sender<bool> },
     /// Asks for the workers.
     Workers { all: bool, reply: oneshot::Sender<Vec<WorkerView>> },
     /// Asks for the sessions of the workers that run a workload.
@@ -144,6 +146,15 @@ impl Leadership {
     /// Returns when this change of the audit log is committed.
     pub(crate) async fn audit(&self, writes: Vec<Write>, events: Vec<Event>) -> Result<(), Status> {
         self.ask(|reply| LeaderInput::Audit { writes, events, reply }).await
+    }
+
+    /// Commits other signing keys. False if their record is no longer `former`.
+    pub(crate) async fn replace_keys(
+        &self,
+        former: Option<Arc<[u8]>>,
+        next: Vec<u8>,
+    ) -> Result<bool, Status> {
+        self.ask(|reply| LeaderInput::Keys { former, next, reply }).await
     }
 
     /// Commits other coordinators. False if they were decided before the last change.

@@ -293,6 +293,14 @@ impl Term {
                 let idle = self.leader.idle(&request, now);
                 return self.reply(reply, (now, idle));
             }
+            LeaderInput::Keys { former, next, reply } => {
+                let stored = crate::raft_node::stored_keys(&self.records);
+                let is_next = stored.map(|it| &it.json) == former.as_ref();
+                if is_next {
+                    self.commit(crate::raft_node::store_keys(next), None)?;
+                }
+                return self.reply(reply, is_next);
+            }
             LeaderInput::Members { next, reply } => {
                 let is_next =
                     next.changes == Members::of(&self.records).map_or(0, |it| it.changes) + 1;

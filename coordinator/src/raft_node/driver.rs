@@ -142,9 +142,7 @@ impl Driver {
         let stored = super::stored_keys(&records).filter(|it| it.version != self.keys_version);
         let Some(stored) = stored else { return false };
         self.keys_version = stored.version;
-        let is_open = shared.keys.load(&stored.json);
-        shared.are_keys_locked.store(!is_open, Ordering::SeqCst);
-        if !is_open {
+        if !shared.keys.load(&stored.json) {
             tracing::error!("{}", super::KEYS_LOCKED);
         }
         true

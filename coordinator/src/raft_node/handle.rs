@@ -162,8 +162,6 @@ pub(super) struct Shared {
     pub(super) members: watch::Sender<Members>,
     /// See [`RaftHandle::keys`].
     pub(super) keys: SigningKeys,
-    /// See [`RaftHandle::are_keys_locked`].
-    pub(super) are_keys_locked: AtomicBool,
     /// When it last was or heard a leader, or else started.
     pub(super) led: Mutex<Instant>,
     /// See [`RaftHandle::is_cut_off`].
@@ -350,11 +348,6 @@ impl RaftHandle {
     /// The tokens and signing keys. They are at least as current as [`RaftHandle::status`].
     pub(crate) fn keys(&self) -> &SigningKeys {
         &self.shared.keys
-    }
-
-    /// Whether the records have keys that the token of this node does not open.
-    pub(crate) fn are_keys_locked(&self) -> bool {
-        self.shared.are_keys_locked.load(Ordering::SeqCst)
     }
 
     /// Whether it has had no leader for longer than `coordinator.cut_off_after`.

@@ -1,7 +1,6 @@
 //! The record with the tokens and signing keys. It is of no kind that clients can read, and only a token opens it.
 
-use coordinator_core::records::Versioned;
-use coordinator_core::{RecordKey, Records};
+use coordinator_core::{RecordKey, Records, Transaction, Versioned, Write};
 
 const KIND: &str = "signing-keys";
 const ID: &str = "ring";
@@ -11,9 +10,10 @@ pub(crate) const KEYS_LOCKED: &str = "the token in cluster.token_file does not o
      stored secrets do not work: put the cluster's present token there, or after a restore that of the backup, and start \
      the coordinator again";
 
-/// Where the record is.
-pub(crate) fn keys_record() -> RecordKey {
-    RecordKey::new(KIND, ID)
+/// Replaces the record.
+pub(crate) fn store_keys(json: Vec<u8>) -> Transaction {
+    let writes = vec![Write::Put { key: RecordKey::new(KIND, ID), json }];
+    Transaction { writes, ..Transaction::default() }
 }
 
 /// The record. There is none until the first renewal.

@@ -46,7 +46,7 @@ mod upgrade;
 pub use folder::FolderError;
 pub(crate) use handle::{Applied, PROPOSALS_MAX};
 pub use handle::{ProposeError, RaftHandle, RaftStatus, StopReason};
-pub(crate) use keys::{KEYS_LOCKED, keys_record, stored_keys};
+pub(crate) use keys::{KEYS_LOCKED, store_keys, stored_keys};
 pub use node::{RaftNode, StartError};
 pub use options::RaftOptions;
 pub use restore::unpack_records;

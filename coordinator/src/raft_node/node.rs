@@ -123,7 +123,6 @@ fn share(
         members: watch::Sender::new(group::view(&records, store, &configured)),
         configured,
         keys: options.keys.clone(),
-        are_keys_locked: AtomicBool::new(false),
         led: Mutex::new(std::time::Instant::now()),
         cut_off_after: options.section.cut_off_after.0,
         announced: Mutex::default(),

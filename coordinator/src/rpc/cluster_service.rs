@@ -243,6 +243,10 @@ impl Cluster for ClusterService {
             hosts_json,
             open_buckets,
             buckets_error,
+            token_id: match caller.proof {
+                Proof::Token => crate::token_file::id_in_file(&self.commands.token_file),
+                _ => String::new(),
+            },
         }))
     }
 

@@ -203,7 +203,14 @@ impl Entrance {
         items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Items<T> {
         if first.caller.proof == Proof::Token {
-            return Box::pin(items);
+            // It does not know which token its caller has shown. A client with the present one calls again.
+            let ring = self.token.keys.watch();
+            let retired = move || ring.borrow().tokens.iter().filter(|it| it.is_retired).count();
+            let at_first = retired();
+            return Box::pin(items.map(move |item| match retired() == at_first {
+                true => item,
+                false => Err(Status::unavailable("a token was retired: try again")),
+            }));
         }
         let (entrance, mut checked) = (self.clone(), Instant::now());
         Box::pin(items.map(move |item| {

@@ -113,10 +113,12 @@ impl Services {
             entrance: entrance.clone(),
             forwarder: Forwarder {
                 leaderships: self.leaderships,
-                peers: self.peers,
+                peers: Arc::clone(&self.peers),
                 raft: raft.clone(),
             },
             commands: Commands {
+                peers: self.peers,
+                token_file: config.cluster.token_file.clone(),
                 raft,
                 index: self.index,
                 flight_logs: self.flight_logs,

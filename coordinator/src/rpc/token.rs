@@ -5,16 +5,19 @@ use store::SigningKeys;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
+use crate::rpc::token_workers::TokenWorkers;
+
 /// Refuses every call without the cluster token.
 #[derive(Clone)]
 pub(crate) struct TokenCheck {
     pub(crate) keys: SigningKeys,
+    pub(crate) workers: TokenWorkers,
 }
 
 impl TokenCheck {
     /// Accepts the tokens that are not retired.
     pub(crate) fn new(keys: SigningKeys) -> Self {
-        Self { keys }
+        Self { keys, workers: TokenWorkers::default() }
     }
 
     /// Whether `shown` is the cluster token.

@@ -154,6 +154,7 @@ impl Leader {
             | Command::RecordAudit { .. }
             | Command::Whoami
             | Command::Seal { .. }
+            | Command::Renewal { .. }
             | Command::Workers
             | Command::AllWorkers
             | Command::Queue

@@ -99,7 +99,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Operate a cluster",
         everyday: &[("doctor", "Find problems and what to do")],
-        others: "status workers drain undrain backup restore renew-key check bench chaos",
+        others: "status workers drain undrain backup restore renew-key token signing-key check bench chaos",
         example: "backup backups/monday",
     },
 ];

@@ -54,6 +54,7 @@ mod pipeline;
 mod plan;
 mod queue;
 mod registry;
+mod renewal;
 mod rerun;
 mod results;
 mod roles;
@@ -305,6 +306,12 @@ pub enum Command {
     Audit(audit::Audit),
     /// Make the last key in the key file the one with which the store encrypts, while the cluster runs.
     RenewKey,
+    /// Replace the cluster's token while it runs.
+    #[command(subcommand)]
+    Token(renewal::TokenCommand),
+    /// Replace the key from which the keys of users and the credentials of jobs follow.
+    #[command(subcommand)]
+    SigningKey(renewal::SigningKeyCommand),
     /// Show the coordinators and which one is the leader.
     Status,
     /// Print the variables with which MLflow, boto3, the aws command and the SageMaker SDK use this cluster, for
@@ -460,6 +467,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Drain(args) => workers::drain(global, &args).await,
         Command::Undrain(args) => workers::undrain(global, &args).await,
         Command::Audit(args) => audit::audit(global, args).await,
+        Command::Token(command) => renewal::token(global, command).await,
+        Command::SigningKey(command) => renewal::signing_key(global, command).await,
         Command::RenewKey => audit::renew_key(global).await,
         Command::Status => jobs::status(global).await,
         Command::Checkpoints(args) => checkpoints::list(global, &args.name).await,

@@ -1,0 +1,60 @@
+//! The connected workers that have shown a token instead of a key of their own. A renewal must not strand them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use api::{Secret, lock};
+use store::SigningKeys;
+use tonic::Status;
+
+use crate::rpc::session_handle::Closing;
+use crate::rpc::token::refused;
+
+/// One of them.
+#[derive(Clone)]
+pub(crate) struct TokenWorker {
+    pub(crate) name: String,
+    pub(crate) token: Secret,
+    /// It is of a release that makes the secrets of its tasks itself, from its token.
+    pub(crate) is_earlier: bool,
+}
+
+/// All of them, by the numbers of their sessions; cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct TokenWorkers(Arc<Mutex<BTreeMap<u64, TokenWorker>>>);
+
+impl TokenWorkers {
+    pub(crate) fn all(&self) -> Vec<TokenWorker> {
+        lock(&self.0).values().cloned().collect()
+    }
+
+    /// Lists a worker while its session lasts, and ends that when its token is retired.
+    pub(crate) fn admit(
+        &self,
+        keys: &SigningKeys,
+        (session, closing): (u64, Closing),
+        worker: TokenWorker,
+    ) -> Result<(), Status> {
+        let ring = keys.ring();
+        if worker.is_earlier && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
+            return Err(Status::permission_denied(
+                "the worker is of an earlier release, which cannot follow a renewed token or signing key: upgrade it",
+            ));
+        }
+        let (all, token, mut changes) = (self.clone(), worker.token.clone(), keys.watch());
+        lock(&self.0).insert(session, worker);
+        tokio::spawn(async move {
+            let retired = async {
+                let found = changes.wait_for(|ring| {
+                    ring.tokens.iter().any(|it| it.is_retired && it.secret == token)
+                });
+                found.await.is_ok()
+            };
+            if closing.token.run_until_cancelled(retired).await == Some(true) {
+                closing.close(refused("the worker's token was retired"));
+            }
+            lock(&all.0).remove(&session);
+        });
+        Ok(())
+    }
+}
