@@ -56,7 +56,8 @@ pub fn replace_token(path: &Path, token: &Secret) -> io::Result<()> {
     // Several coordinators can share the file.
     let partial = path.with_extension(store::nonce());
     let write = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
         if let Ok(former) = fs::metadata(&path) {
             fchown(&file, Some(former.uid()), Some(former.gid()))?;
             file.set_permissions(former.permissions())?;

@@ -239,6 +239,7 @@ fn session_options(
         unhealthy: None,
         takes_offloads: true,
         holds_points: true,
+        takes_secrets: true,
         has_rank_sockets: true,
         saving: Vec::new(),
         incarnation,

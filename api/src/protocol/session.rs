@@ -163,6 +163,9 @@ pub struct WorkerHello {
     /// Whether it needs [`CoordinatorMessage::Upload`]. Workers of earlier releases upload all points at once.
     #[serde(default)]
     pub holds_points: bool,
+    /// Whether it takes the secrets of its tasks from the leader. Workers of earlier releases derive them from the token.
+    #[serde(default)]
+    pub takes_secrets: bool,
     /// Whether the programs of its commands can be ranks, and save checkpoints through it. Not in earlier releases.
     #[serde(default)]
     pub has_rank_sockets: bool,

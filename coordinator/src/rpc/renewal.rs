@@ -14,8 +14,8 @@ use api::spec::Spec;
 use api::{Secret, now_ms};
 use coordinator_core::Records;
 use coordinator_core::kinds::model::{Model, flat};
-use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::kinds::team::{self, Key};
+use coordinator_core::kinds::{Kind, RecordOf};
 use futures::future::join_all;
 use store::SigningKeys;
 use store::signing::{Ring, Version, number_in_use};
@@ -101,7 +101,12 @@ impl Renewal<'_> {
             };
             let needs = needs.iter().filter(|it| it.number == number && state == State::Accepted);
             let needed_by = needs.map(|it| it.what.clone()).collect();
-            Numbered { number, state, since_ms: (number > 0).then_some(version.since_ms), needed_by }
+            Numbered {
+                number,
+                state,
+                since_ms: (number > 0).then_some(version.since_ms),
+                needed_by,
+            }
         });
         let token = own.filter(|_| is_new_token).map(|it| it.secret);
         Ok(Answer { all: all.collect(), token, is_half_retired })
@@ -235,7 +240,11 @@ impl Renewal<'_> {
         let asked = self.peers.raft.members().seats.into_iter().map(|seat| async move {
             let id = match seat.node == self.peers.node {
                 true => Some(id_in_file(self.token_file)),
-                false => self.peers.probe(seat.node, seat.address, ANSWER_WAIT).await.map(|it| it.token_id),
+                false => self
+                    .peers
+                    .probe(seat.node, seat.address, ANSWER_WAIT)
+                    .await
+                    .map(|it| it.token_id),
             };
             (format!("coordinator {}", seat.node), id)
         });

@@ -216,6 +216,10 @@ impl Reader {
             return Err(Status::invalid_argument("the first message of a session must be a hello"));
         };
         self.check(&hello)?;
+        if self.handle.claim.is_none() {
+            let TokenCheck { keys, workers } = &self.service.token;
+            workers.admit(keys, self.session.0, self.handle.closing.clone(), &hello)?;
+        }
         // The leader must not know the secret.
         hello.token = Secret::new("");
         // Heavy tasks need the token.

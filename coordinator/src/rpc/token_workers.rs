@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use api::protocol::session::WorkerHello;
 use api::{Secret, lock};
 use store::SigningKeys;
 use tonic::Status;
@@ -32,10 +33,13 @@ impl TokenWorkers {
     pub(crate) fn admit(
         &self,
         keys: &SigningKeys,
-        (session, closing): (u64, Closing),
-        worker: TokenWorker,
+        session: u64,
+        closing: Closing,
+        hello: &WorkerHello,
     ) -> Result<(), Status> {
-        let ring = keys.ring();
+        let (name, token) = (hello.name.to_string(), hello.token.clone());
+        let (worker, ring) =
+            (TokenWorker { name, token, is_earlier: !hello.takes_secrets }, keys.ring());
         if worker.is_earlier && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
             return Err(Status::permission_denied(
                 "the worker is of an earlier release, which cannot follow a renewed token or signing key: upgrade it",

@@ -9,7 +9,6 @@ use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
 use api::records::Workload;
 use api::{Generation, Name, Spec};
 use coordinator_core::flight::{evidence, suspect};
-use coordinator_core::kinds::Envelope;
 use coordinator_core::{Effect, Input, SessionId};
 use tonic::Status;
 use tracing::{debug, info};
@@ -94,9 +93,10 @@ impl Term {
             };
             let find = |kind| self.records.get_live(kind, task.workload.as_str());
             let found = Spec::KINDS.into_iter().find_map(find);
-            let found = found.and_then(|it| serde_json::from_slice::<Envelope>(&it.json).ok());
+            let found =
+                found.and_then(|it| serde_json::from_slice::<Workload<Spec>>(&it.json).ok());
             let (keys, created_ms) =
-                (self.options.raft.keys(), found.map_or(0, |it| it.created_ms));
+                (self.options.raft.keys(), found.map_or(0, |it| it.status.submitted_ms));
             let project = tenant.as_ref().map(|it| it.project.as_str());
             let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);
             *secrets = Some(Box::new(made));

@@ -185,6 +185,7 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
         takes_offloads: false,
         holds_points: false,
+        takes_secrets: true,
         has_rank_sockets: true,
         saving: Vec::new(),
         cluster_id: "cohort".into(),

@@ -351,6 +351,7 @@ pub fn hello(name: &str, slots: u32) -> WorkerHello {
     WorkerHello {
         takes_offloads: true,
         holds_points: true,
+        takes_secrets: true,
         has_rank_sockets: true,
         saving: Vec::new(),
         cluster_id: "cohort".into(),
