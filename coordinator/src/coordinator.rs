@@ -257,6 +257,7 @@ impl Coordinator {
         let (audit, audit_log) =
             (fronts.audit.clone(), AuditLog::new(store.clone(), raft.clone(), is_active));
         let options = TermOptions {
+            issues_keys: !config.store.s3.role.is_empty(),
             audit: audit.clone(),
             audit_log: audit_log.clone(),
             leader: leader_options(&config, is_active),
@@ -293,7 +294,9 @@ impl Coordinator {
                     fronts,
                     metrics: gateway::Collector::default(),
                 };
-                HttpFront::open(front, raft.clone(), &queues)
+                let store =
+                    api::config::StoreSection { uri: config.store_uri(), ..config.store.clone() };
+                HttpFront::open(front, raft.clone(), &queues, store)
             }
         };
         let numbers =

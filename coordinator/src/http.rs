@@ -5,11 +5,13 @@ mod demand;
 mod endpoints;
 mod guard;
 mod lookup;
+pub(crate) mod store_keys;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use api::config::StoreSection;
 use axum::{Extension, Router};
 use gate::Gate;
 use gateway::{Gateway, GatewayOptions};
@@ -63,7 +65,12 @@ pub(crate) struct HttpFront {
 
 impl HttpFront {
     /// Opens the port in the background. The coordinator also works if that is not possible.
-    pub(crate) fn open(mut options: GatewayOptions, raft: RaftHandle, queues: &Queues) -> Self {
+    pub(crate) fn open(
+        mut options: GatewayOptions,
+        raft: RaftHandle,
+        queues: &Queues,
+        store: StoreSection,
+    ) -> Self {
         let (address, shutdown) = (HttpAddress::default(), CancellationToken::new());
         let (raft, newest) = watch::channel(raft);
         let features = Access::new();
@@ -77,6 +84,8 @@ impl HttpFront {
         {
             *router = std::mem::take(router).layer(Extension(gate.clone()));
         }
+        let issuing = store_keys::routes(gate.clone(), options.keys.clone(), store);
+        fronts.routed = std::mem::take(&mut fronts.routed).merge(issuing);
         let endpoints = Arc::new(Endpoints::new(newest, features.clone(), gate.clone()));
         let (metrics, demands) = (options.metrics.clone(), endpoints.demands.clone());
         let routes = HttpRoutes::default();

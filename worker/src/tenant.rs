@@ -18,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use api::config::{Issuer, StoreSection};
 use api::protocol::session::{Assignment, TaskSecrets};
 use api::protocol::tenant::{Reach, Tenant};
 use api::records::place;
@@ -89,6 +90,8 @@ pub(crate) struct Tenancy {
     paths: Vec<PathBuf>,
     credential: Credential,
     url: String,
+    /// See [`Tenant::grant`].
+    grant: String,
 }
 
 impl Tenancy {
@@ -125,7 +128,20 @@ impl Tenancy {
                 secret: given.credential.clone(),
             },
             url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
+            grant: tenant.grant,
         }
+    }
+
+    /// How the processes of a task reach the store: with keys of their own, if it issues them.
+    pub(crate) fn store_for(tenancy: Option<&Self>, shared: &Surroundings) -> StoreSection {
+        let mut store = shared.store.clone();
+        let own = tenancy.filter(|it| !it.grant.is_empty()).zip(shared.access.tunnel.as_ref());
+        if let Some((own, tunnel)) = own {
+            let (url, key) = (tunnel.url.clone(), Some(own.credential.text()));
+            let issuer = Issuer { url, key, key_file: PathBuf::new(), grant: own.grant.clone() };
+            store.s3 = store.s3.without_keys(Some(issuer));
+        }
+        store
     }
 
     /// Checks the paths of the task, and makes the folders of its user.

@@ -115,6 +115,14 @@ impl Worker {
         // Programs are told of folders in it, and run elsewhere.
         options.dir = std::path::absolute(&options.dir)
             .map_err(|source| WorkerError::io("find", &options.dir, source))?;
+        let relay = Relay::open().await.map_err(|error| {
+            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for MLflow: {error}"))
+        })?;
+        let access = Access::new(&options).with_tunnel(relay.leader.subscribe()).await;
+        let access = access.map_err(|error| {
+            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for programs: {error}"))
+        })?;
+        access.use_issuer(&options.token, &mut options.config.store.s3);
         let config = &options.config;
         if let Some(packages) = &config.worker.packages {
             crate::exec::use_package_folder(packages);
@@ -144,13 +152,6 @@ impl Worker {
         let numbers = Numbers { name, slots, resources: resources.clone(), ledger: ledger.clone() };
         let _exposed = numbers.expose(config, &options.token).await?;
         let control_groups = open_control_groups(&folder).await?;
-        let relay = Relay::open().await.map_err(|error| {
-            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for MLflow: {error}"))
-        })?;
-        let access = Access::new(&options).with_tunnel(relay.leader.subscribe()).await;
-        let access = access.map_err(|error| {
-            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for programs: {error}"))
-        })?;
         let warm = Arc::default();
         let shared = Arc::new(Surroundings {
             version: options.version.clone(),

@@ -109,8 +109,10 @@ impl S3Section {
 pub struct Issuer {
     /// A coordinator's HTTP port.
     pub url: String,
-    /// Who asks.
-    pub key: Secret,
+    /// The credentials of a task.
+    pub key: Option<Secret>,
+    /// Otherwise the file with a worker's key, which can be replaced while it runs.
+    pub key_file: PathBuf,
     /// What the leader has granted to a task; empty for a worker.
     pub grant: String,
 }

@@ -119,6 +119,8 @@ pub(crate) struct TermOptions {
     pub(crate) handlers: TaskHandlers,
     pub(crate) audit: api::audit::Sink,
     pub(crate) audit_log: AuditLog,
+    /// Whether tasks get short-lived keys for the store.
+    pub(crate) issues_keys: bool,
     /// Where programs find the HTTP port of this coordinator.
     pub(crate) http: crate::http::HttpUrl,
 }

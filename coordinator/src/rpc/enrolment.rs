@@ -105,6 +105,9 @@ impl EnrolmentService {
         let ClusterConfig { cluster, coordinator, worker, mut store, serve, .. } =
             self.config.clone();
         store.uri = self.config.store_uri();
+        if !store.s3.role.is_empty() {
+            store.s3 = store.s3.without_keys(None);
+        }
         let config = ClusterConfig {
             cluster,
             coordinator,

@@ -177,7 +177,13 @@ pub(super) async fn fetch(issuer: &Issuer) -> Result<Vec<u8>, (String, bool)> {
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]);
     let client = client.connect_timeout(CONNECT_TIMEOUT).timeout(SILENCE_MAX).build();
     let request = client.map_err(failed)?.post(format!("{}{PATH}", issuer.url));
-    let request = request.bearer_auth(issuer.key.reveal()).body(issuer.grant.clone());
+    let key = match &issuer.key {
+        Some(key) => key.reveal().to_owned(),
+        None => std::fs::read_to_string(&issuer.key_file)
+            .map_err(|error| (format!("cannot read the worker's key: {error}"), false))?,
+    };
+    let request =
+        request.bearer_auth(key.trim_start_matches('\u{feff}').trim()).body(issuer.grant.clone());
     let answer = request.send().await.map_err(failed)?;
     let (status, body) = (answer.status(), answer.bytes().await.map_err(failed)?);
     if status.is_success() {

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::config::{ClusterConfig, TlsSection};
+use api::config::{ClusterConfig, Issuer, S3Section, TlsSection};
 use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, prefix};
 use api::protocol::connect::Link;
 use api::protocol::members::AddressBook;
 use api::protocol::session::{RankLine, RankReport};
-use api::{Address, Name, TaskId};
+use api::{Address, Name, Secret, TaskId};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -91,6 +91,16 @@ impl Access {
         };
         self.tunnel = Some(Tunnel::open(&self.tls, coordinators).await?);
         Ok(self)
+    }
+
+    /// A worker with an identity and without keys for S3 gets short-lived ones, if the store has a role.
+    pub(crate) fn use_issuer(&self, own: &Secret, s3: &mut S3Section) {
+        let is_wanted = !s3.role.is_empty() && s3.access_key_id.is_empty();
+        let tunnel = self.tunnel.as_ref().filter(|_| is_wanted);
+        if let Some((tunnel, _)) = tunnel.zip(store::WorkerKey::parse(own.reveal())) {
+            let (url, key_file) = (tunnel.url.clone(), self.token_file.clone());
+            s3.issuer = Some(Issuer { url, key: None, key_file, grant: String::new() });
+        }
     }
 
     /// Those that the worker knows now.

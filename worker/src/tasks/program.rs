@@ -253,7 +253,7 @@ impl Program {
                 is_rank: matches!(*assignment, Assignment::Train(_)),
                 first: Box::new(RankOrder::Assignment {
                     assignment,
-                    store: shared.store.clone(),
+                    store: Tenancy::store_for(tenancy.as_deref(), shared),
                     data: shared.data.clone(),
                     serve: shared.serve.clone(),
                     exec,

@@ -169,7 +169,7 @@ pub(super) fn program(
     let added = model.is_some().then(|| site.added());
     let store = match spec.channels.is_empty() && model.is_none() && former_packages.is_none() {
         true => StoreSection::default(),
-        false => shared.store.clone(),
+        false => Tenancy::store_for(site.tenancy, shared),
     };
     let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
         is_read_only,
