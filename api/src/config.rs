@@ -174,6 +174,11 @@ impl ClusterConfig {
         if let Err(error) = crate::queue::check_labels(&worker.labels) {
             return fail(format!("worker.labels: {error}"));
         }
+        if let Some(disk) = worker.project_disk.filter(|disk| disk.0 < 1 << 20) {
+            return fail(format!(
+                "worker.project_disk = \"{disk}\": expected at least 1MiB; without this line, it is half of the disk"
+            ));
+        }
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
         if let Some(mistake) =
             mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())

@@ -9,6 +9,8 @@
 pub(crate) mod acting;
 mod broker;
 pub(crate) mod built_in;
+mod disk;
+pub(crate) mod fences;
 pub(crate) mod jail;
 pub(crate) mod paths;
 pub(crate) mod private;
@@ -81,6 +83,7 @@ const FORMER_SECRETS: [&str; 5] =
 
 /// The project of one task on this host.
 pub(crate) struct Tenancy {
+    pub(crate) tenant: Tenant,
     pub(crate) reach: Reach,
     /// That of its programs. Absent if it has none, or the worker is not root.
     pub(crate) jail: Option<Jail>,
@@ -120,6 +123,7 @@ impl Tenancy {
         let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
             reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
+            tenant,
             jail,
             built_in,
             paths: paths::of_assignment(assignment, store),

@@ -9,6 +9,7 @@ use api::config::ClusterConfig;
 use api::protocol::data_plane::DataPlane;
 use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, LeaveScope, WorkerHello};
+use api::protocol::tenant::Isolation;
 use api::random::random_u64;
 use api::resources::HostResources;
 use api::{Address, Name, Secret};
@@ -42,6 +43,7 @@ use crate::tasks::run_folder::RunFolders;
 use crate::tasks::strays;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::task::{OVERSTAYED, store_for_ranks};
+use crate::tenant::fences::Fences;
 use crate::tracking::Relay;
 
 /// Number of orders that can wait for the agent, which takes each one without blocking.
@@ -133,16 +135,17 @@ impl Worker {
         let thread = |source| WorkerError::io("start a thread for", &options.dir, source);
         let spooler = Spooler::start(folder.logs(), config.worker.log_bytes.0).map_err(thread)?;
         let flights = FlightKeeper::new(store.clone());
-        let examiner = Examiner::new(&options, store.clone());
         let archive = Archive::start(store.clone(), folder.logs(), spooler.grown.clone());
         let folders =
-            Arc::new(RunFolders::new(options.dir.join("runs"), store, options.name.clone()));
+            Arc::new(RunFolders::new(options.dir.join("runs"), store.clone(), options.name.clone()));
+        let fences = Fences::new(&config.worker, Arc::clone(&folders));
+        let examiner = Examiner::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());
         let found = resources::detect(&Sources::of_host(), config.worker.gpus.as_ref()).await;
         let (address, labels) = (Some(config.worker.address()), config.worker.labels.clone());
         let resources =
             HostResources { address, labels, endpoint_slots: options.endpoint_slots, ..found };
-        let hello = session_options(&options, resources.clone())?;
+        let hello = session_options(&options, resources.clone(), fences.isolation.clone())?;
         let (at_checks, at_first_use) = match options.is_temporary {
             true => (HostResources::default(), resources.clone()),
             false => (resources.clone(), HostResources::default()),
@@ -158,6 +161,7 @@ impl Worker {
             resources,
             first_use: FirstUse::new(options.program.clone(), at_first_use),
             control_groups,
+            fences,
             stop_timeout: config.worker.stop_timeout.0,
             stopped_timeout: config.worker.stopped_rank_timeout.0,
             scratch: options.dir.join("scratch"),
@@ -226,6 +230,7 @@ async fn open_control_groups(folder: &Folder) -> Result<ControlGroups, WorkerErr
 fn session_options(
     options: &WorkerOptions,
     resources: HostResources,
+    isolation: Isolation,
 ) -> Result<SessionOptions, WorkerError> {
     let incarnation = random_u64().map_err(|error| WorkerError::Bug(error.to_string()))?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -242,6 +247,7 @@ fn session_options(
         holds_points: true,
         takes_secrets: true,
         has_rank_sockets: true,
+        isolation,
         saving: Vec::new(),
         incarnation,
         version: env!("CARGO_PKG_VERSION").to_owned(),

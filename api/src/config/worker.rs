@@ -1,11 +1,13 @@
 //! The section `[worker]` of cluster.toml.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use super::notices::NoticesSection;
+use crate::Name;
 use crate::price::{HostPrice, Market};
 use crate::queue::Labels;
 use crate::resources::GpuList;
@@ -65,6 +67,21 @@ pub struct WorkerSection {
     /// package index.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packages: Option<PathBuf>,
+    /// With `cluster roles on --strict`: the only project that this worker serves. Required if it cannot
+    /// confine tasks, for example because it is not root. Default: all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
+    /// With `--strict`: how much of the worker's disk each project may use. Default: half.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project_disk: Option<ByteSize>,
+    /// With `--strict`: how many processes and threads each project may have on this host. Default: half
+    /// of what the host allows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project_processes: Option<NonZeroU32>,
+    /// With `--strict`: loopback and link-local addresses that all tasks may reach, such as
+    /// ["127.0.0.1:5432"]. Port 0 stands for every port.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reachable: Vec<SocketAddr>,
     /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
     pub notices: NoticesSection,
     /// No effect; see [`crate::retired`].
@@ -91,6 +108,10 @@ impl Default for WorkerSection {
             on_demand_price_per_hour: 0.0,
             metrics_listen: None,
             packages: None,
+            project: None,
+            project_disk: None,
+            project_processes: None,
+            reachable: Vec::new(),
             notices: NoticesSection::default(),
             algorithms: Retired,
         }

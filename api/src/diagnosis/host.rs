@@ -26,6 +26,8 @@ pub struct HostFacts {
     pub version: String,
     /// Whether the process runs as root.
     pub is_root: bool,
+    /// Which projects that worker can serve with `--strict`.
+    pub isolation: crate::protocol::tenant::Isolation,
     /// How far its clock is ahead of that of the receiver, which fills this in.
     pub ahead_ms: i64,
     /// The disks of the cluster's folder and of the store.

@@ -9,7 +9,7 @@ pub const HIDDEN: &str = "(hidden)";
 /// A shorter text would be found in ordinary words.
 const SECRET_BYTES_MIN: usize = 6;
 /// The keys whose texts are shown, besides those that have a text as their default.
-const HARMLESS: [&str; 27] = [
+const HARMLESS: [&str; 30] = [
     "account",
     "address",
     "apps_url",
@@ -32,6 +32,9 @@ const HARMLESS: [&str; 27] = [
     "metrics_listen",
     "name",
     "packages",
+    "project",
+    "project_disk",
+    "reachable",
     "region",
     "roles",
     "scopes",

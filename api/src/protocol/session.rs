@@ -169,6 +169,9 @@ pub struct WorkerHello {
     /// Whether the programs of its commands can be ranks, and save checkpoints through it. Not in earlier releases.
     #[serde(default)]
     pub has_rank_sockets: bool,
+    /// Which projects it can serve with `--strict`.
+    #[serde(default)]
+    pub isolation: super::tenant::Isolation,
     /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saving: Vec<TaskId>,

@@ -35,6 +35,42 @@ pub struct Tenant {
     pub url: String,
 }
 
+/// Which projects a worker can serve with `--strict`. One of an earlier release says nothing, and serves none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Isolation {
+    /// Whether it can keep the tasks of projects apart.
+    pub can_confine: bool,
+    /// Why not, such as "it is not root".
+    pub obstacle: String,
+    /// The only project that it wants to serve.
+    pub project: Option<String>,
+}
+
+impl Isolation {
+    /// Whether it may get the tasks of any project.
+    pub fn serves_all(&self) -> bool {
+        self.can_confine && self.project.is_none()
+    }
+
+    /// Whether it may get those of this one.
+    pub fn serves(&self, project: &str) -> bool {
+        self.project.as_ref().map_or(self.can_confine, |own| own == project)
+    }
+
+    /// Why it does not serve all. It follows the worker's name.
+    pub fn limit(&self) -> String {
+        match (&self.project, self.obstacle.as_str()) {
+            (Some(project), _) => format!("serves only project `{project}`"),
+            (None, "") => "has an earlier release, which cannot confine tasks as `--strict` requires: upgrade it".into(),
+            (None, obstacle) => format!(
+                "cannot confine tasks as `--strict` requires, because {obstacle}: change that, or give it one project with \
+                 `cluster worker --project NAME`"
+            ),
+        }
+    }
+}
+
 /// The addresses that a task may use: `s3://…/` and `file:///…/`. The longest one that fits decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

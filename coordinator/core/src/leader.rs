@@ -19,6 +19,7 @@ mod archive;
 mod backfill;
 mod client;
 mod cycle;
+mod dedicated;
 mod deploy;
 mod engine;
 mod events;
@@ -72,7 +73,7 @@ use self::workers::Worker;
 use crate::decision::{Decision, Input, LeaderOptions, Millis, Refusal, SessionId};
 use crate::draft::Draft;
 use crate::kinds::Kind;
-use crate::kinds::team::Project;
+use crate::kinds::team::{self, Project};
 use crate::names;
 use crate::records::{Records, Unavailable};
 use crate::transaction::RecordKey;
@@ -124,7 +125,9 @@ pub struct Leader {
     queue_state: queue::QueueState,
     /// The quotas and budgets of projects.
     terms: BTreeMap<String, shares::Terms>,
-    /// A project was written since they were read.
+    /// Whether roles are on with `--strict`.
+    is_strict: bool,
+    /// A project or the roles were written since these were read.
     has_old_terms: bool,
     /// Workloads that lacked a task when they were last looked at.
     lacking: BTreeSet<Name>,
@@ -169,6 +172,7 @@ impl Leader {
             gives: BTreeMap::new(),
             queue_state: queue::QueueState::default(),
             terms: shares::terms(records),
+            is_strict: team::is_strict(records),
             has_old_terms: false,
             lacking: BTreeSet::new(),
         }
@@ -184,6 +188,7 @@ impl Leader {
         self.follow();
         if std::mem::take(&mut self.has_old_terms) {
             (self.terms, self.is_settled) = (shares::terms(records), false);
+            self.is_strict = team::is_strict(records);
         }
         records.take_fault();
         let is_request = matches!(input, Input::Command { .. });
@@ -201,7 +206,7 @@ impl Leader {
         if let Some(transaction) = &mut decision.transaction {
             self.add_events(records, &mut transaction.writes, is_request);
             self.owners.written(&transaction.writes);
-            self.has_old_terms = transaction.writes.iter().any(|it| it.key().kind == Project::NAME);
+            self.has_old_terms = transaction.writes.iter().map(|it| it.key()).any(|key| key.kind == Project::NAME || team::sets_strictness(&key.kind));
             records.bury(&mut transaction.writes);
         }
         decision

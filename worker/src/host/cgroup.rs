@@ -8,13 +8,16 @@
 //! The limits are set before the task is started. The thread that starts the process then moves it
 //! into the group, together with the processes that it has started by then.
 
+mod fence;
+mod filter;
 mod own;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::process::Command;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::TaskId;
@@ -25,6 +28,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tracing::warn;
 
+pub(crate) use self::fence::{Fence, processes_max};
 use self::own::{Controller, Group, OWN_LEAF, Own};
 pub(crate) use self::own::{memory_left, memory_limit};
 use crate::tasks::strays::members;
@@ -57,10 +61,9 @@ impl ControlGroups {
     /// different marks.
     pub(crate) fn open(mark: &str) -> Self {
         let prefix = format!("cohort-{mark}-");
-        for controller in [Controller::Memory, Controller::Cpu] {
-            let given = Own::find(Path::new("/"), controller).and_then(Own::given);
-            let entries = given.and_then(|group| fs::read_dir(group.folder).ok());
-            for entry in entries.into_iter().flatten().flatten() {
+        let given = |controller| Some(Own::find(Path::new("/"), controller)?.given()?.folder);
+        for folder in [given(Controller::Memory), given(Controller::Cpu), fence::parent()].into_iter().flatten() {
+            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
                 if entry.file_name().to_string_lossy().starts_with(&prefix) {
                     remove(&entry.path());
                 }
@@ -171,9 +174,29 @@ pub(crate) struct TaskGroup {
     memory: Option<(Group, ByteSize)>,
     /// The memory limit that the worker must check, because there is no control group for it.
     pub(crate) watched: Option<ByteSize>,
+    /// That of its project.
+    fence: Option<Arc<Fence>>,
 }
 
 impl TaskGroup {
+    /// Lets its processes start in a fence. That must still hold after they have moved to its own group.
+    pub(crate) fn fence_in(&mut self, fence: Arc<Fence>) -> io::Result<()> {
+        let mut unified = self.folders.iter().filter(|it| it.join("cgroup.controllers").exists());
+        unified.try_for_each(|folder| fence.extend_to(folder))?;
+        self.fence = Some(fence);
+        Ok(())
+    }
+
+    /// Only the fence, for a process that outlives the task.
+    pub(crate) fn without_limits(&self) -> Self {
+        Self { fence: self.fence.clone(), ..Self::default() }
+    }
+
+    /// Call this before the command is started.
+    pub(crate) fn enclose(&self, command: &mut Command) -> io::Result<()> {
+        self.fence.as_ref().map_or(Ok(()), |fence| fence.enclose(command))
+    }
+
     fn limit(&mut self, found: &Found, name: &str, granted: &GrantedResources) -> io::Result<()> {
         match (granted.memory, &found.memory) {
             (Some(limit), Some(parent)) => {
@@ -289,8 +312,6 @@ fn remove(group: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use api::{Generation, Rank};
 
     use super::*;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api::config::ClusterConfig;
 use api::diagnosis::host::{HostFacts, STORE_WAIT};
 use api::protocol::session::WorkerMessage;
+use api::protocol::tenant::Isolation;
 use store::{Store, StoreError};
 
 use crate::tasks::ledger::Ledger;
@@ -21,18 +22,19 @@ pub(crate) struct Examiner {
     store: Store,
     worker: String,
     version: String,
+    isolation: Isolation,
 }
 
 impl Examiner {
-    pub(crate) fn new(options: &WorkerOptions, store: Store) -> Self {
+    pub(crate) fn new(options: &WorkerOptions, store: Store, isolation: Isolation) -> Self {
         let (worker, version) = (options.name.to_string(), options.version.clone());
         let (config, file) = (Arc::new(options.config.clone()), options.config_file.clone());
-        Self { config, file, store, worker, version }
+        Self { config, file, store, worker, version, isolation }
     }
 
     /// `key`: an object that the leader has just written.
     pub(crate) async fn answer(self, key: String, ledger: Arc<Ledger>) {
-        let Self { config, file, store, worker, version } = self;
+        let Self { config, file, store, worker, version, isolation } = self;
         let deadline = tokio::time::Instant::now() + STORE_WAIT;
         let packages = config.worker.packages.clone();
         let python =
@@ -65,7 +67,7 @@ impl Examiner {
                 )
             }
         };
-        let facts = Box::new(HostFacts { worker, version, pythons, python_problems, ..found });
+        let facts = Box::new(HostFacts { worker, version, isolation, pythons, python_problems, ..found });
         ledger.answer(&WorkerMessage::Examined { key, time_ms: api::now_ms(), facts });
     }
 }

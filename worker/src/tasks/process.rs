@@ -118,6 +118,7 @@ fn start(launch: &Launch) -> io::Result<Started> {
     let has =
         |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
     command.envs(&launch.environment).envs(api::outside::variables(has));
+    launch.limits.enclose(&mut command)?;
     let mut child = command.spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("{}: {error}", launch.program.display()))
     })?;

@@ -354,6 +354,14 @@ impl RunFolders {
         }
     }
 
+    /// Deletes the folder of a command, unless it is used or has files that the store lacks. Returns whether it is gone.
+    pub(crate) fn remove_saved(&self, command: &Name) -> bool {
+        if !unsaved::marker(&self.folder(command)).exists() {
+            self.remove(command);
+        }
+        !self.folder(command).exists()
+    }
+
     /// Deletes what this host has of a command that was deleted.
     fn forget(&self, command: &Name) {
         self.remove(command);

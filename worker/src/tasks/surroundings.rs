@@ -20,6 +20,7 @@ use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
 use crate::tasks::run_folder::RunFolders;
 use crate::tasks::warm::Servers;
+use crate::tenant::fences::Fences;
 use crate::tracking::Watched;
 
 pub(crate) struct Surroundings {
@@ -30,6 +31,7 @@ pub(crate) struct Surroundings {
     pub(crate) resources: HostResources,
     pub(crate) first_use: FirstUse,
     pub(crate) control_groups: ControlGroups,
+    pub(crate) fences: Fences,
     /// Time between asking a task to stop and killing it.
     pub(crate) stop_timeout: Duration,
     /// Time after which a task whose process is suspended is killed; zero: never.

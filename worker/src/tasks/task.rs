@@ -42,7 +42,7 @@ pub(crate) use self::handle::{OVERSTAYED, TaskHandle};
 use self::link::Link;
 use self::orders::before_signal;
 use self::reports::Reader;
-use crate::host::cgroup::TaskGroup;
+use crate::host::cgroup::{Fence, TaskGroup};
 use crate::host::gpu_use::GpuWatch;
 use crate::host::resources::{device_environment, measurable};
 use crate::host::usage::Usage;
@@ -61,6 +61,7 @@ use crate::tasks::surroundings::Surroundings;
 use crate::tasks::warm;
 use crate::tenant::acting::Acting;
 use crate::tenant::built_in;
+use crate::tenant::fences::{Fenced, Fences};
 
 /// Longest report. It must fit into one frame of the session.
 const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
@@ -114,6 +115,9 @@ pub(crate) struct Task {
     acting: Acting,
     /// Given for a user's program that has a socket.
     link: Option<Arc<Link>>,
+    /// With `--strict`, that of its project, and why the task must end for the sake of the disk.
+    fence: Option<Arc<Fence>>,
+    disk: watch::Receiver<Option<String>>,
 }
 
 /// The settings of the store for ranks. Credentials that the configuration lacks come from the
@@ -171,6 +175,8 @@ impl Task {
             now,
             acting,
             link,
+            fence: None,
+            disk: watch::channel(None).1,
         };
         (task, handle)
     }
@@ -185,7 +191,8 @@ impl Task {
         let many =
             tenancy.and_then(|it| Some(it.jail.as_ref().or(it.built_in.as_ref())?.many(&id)));
         let (now, link) = (self.now.clone(), self.link.clone());
-        let cause = self.live(&mut log).await.unwrap_or_else(not_started);
+        let mut fenced = None;
+        let cause = self.live(&mut log, &mut fenced).await.unwrap_or_else(not_started);
         if let Some(many) = many {
             // Most tasks have none.
             let _ = tokio::fs::remove_dir_all(many).await;
@@ -207,6 +214,10 @@ impl Task {
                 let _ = timeout(UPLOAD_TIMEOUT, shared.archive.flush(false)).await;
             }
         }
+        if let Some(Fenced { fence, disk }) = fenced {
+            drop(fence);
+            disk.leave().await;
+        }
         info!(task = %id, %cause, "task ended");
         if now.has_left() {
             shared.ledger.saved(&id, fact);
@@ -219,11 +230,17 @@ impl Task {
         id
     }
 
-    async fn live(mut self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
+    async fn live(mut self, log: &mut Option<Capture>, fenced: &mut Option<Fenced>) -> io::Result<ExitCause> {
         if let Some(tenancy) = self.program.tenancy.clone() {
             let mut kill = self.kill.clone();
+            let (shared, workload) = (self.shared.clone(), self.id.workload.clone());
+            let enter = async {
+                let jail = tenancy.jail.clone().or_else(|| tenancy.built_in.clone());
+                *fenced = Fences::admit(shared, tenancy.tenant.clone(), jail, workload).await?;
+                tenancy.enter().await
+            };
             self.acting = tokio::select! {
-                entered = tenancy.enter() => match entered {
+                entered = enter => match entered {
                     Ok(acting) => acting,
                     Err(error) => {
                         let message = clip(&error.to_string());
@@ -234,6 +251,9 @@ impl Task {
                     return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
                 }
             };
+        }
+        if let Some(Fenced { fence, disk }) = &*fenced {
+            (self.fence, self.disk) = (Some(Arc::clone(fence)), disk.verdict());
         }
         if self.program.control.is_socket() {
             // A replica that starts a program of the user has folders, too. They must stay while it runs.
@@ -267,7 +287,10 @@ impl Task {
                 return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
             }
         }
-        let limits = self.shared.control_groups.create(&self.id, &self.granted)?;
+        let mut limits = self.shared.control_groups.create(&self.id, &self.granted)?;
+        if let Some(fence) = self.fence.clone() {
+            limits.fence_in(fence).inspect_err(|_| limits.remove())?;
+        }
         let ended = self.live_within(&limits, log).await;
         // Takes a while if processes are left in them.
         let _ = tokio::task::spawn_blocking(move || limits.remove()).await;
@@ -355,7 +378,9 @@ impl Task {
             self.supervise((pid, &guard.0), ended, &mut reports, &said_last, limits).await;
         let end = Instant::now().into_std();
         drop(accepting);
-        let ordered = self.kill.borrow().clone().or(killed);
+        let is_ordered = self.kill.borrow().is_some();
+        let too_large = self.disk.borrow().clone().filter(|_| !is_ordered && !status.success());
+        let ordered = self.kill.borrow().clone().or(killed).or_else(|| too_large.clone());
         let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
         let exceeded = exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success());
         let is_lost = signal == Some(true) && ordered.is_none() && exceeded.is_none();
@@ -384,9 +409,10 @@ impl Task {
         let last_error = last_error.ok().and_then(|last| last.reason(status, end));
         let last_error = told.filter(|told| !told.is_empty()).or(last_error).unwrap_or_default();
         let failed = lock(&failed).take();
-        let mut cause = match exceeded {
-            Some(limit) => ExitCause::OutOfMemory { limit },
-            None => exit_cause(status, ordered, failed, &last_error),
+        let mut cause = match (exceeded, too_large) {
+            (Some(limit), _) => ExitCause::OutOfMemory { limit },
+            (_, Some(message)) => ExitCause::Code { code: 1, message, retryable: false, damaged: None },
+            _ => exit_cause(status, ordered, failed, &last_error),
         };
         if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) =
             (&mut cause, &self.link)
@@ -452,6 +478,7 @@ impl Task {
                     true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
                     false => kill().await,
                 },
+                Ok(()) = self.disk.changed() => kill().await,
                 reason = stop_watch.stopped(), if is_watched => {
                     is_watched = false;
                     warn!(task = %id, reason, "killing a suspended task");

@@ -216,6 +216,11 @@ pub fn are_on(records: &Records) -> bool {
         && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.are_on)
 }
 
+/// Whether a record of this kind can change [`is_strict`].
+pub(crate) fn sets_strictness(kind: &str) -> bool {
+    [Roles::NAME, Places::NAME].contains(&kind)
+}
+
 /// Whether roles were turned on with `--strict`.
 pub fn is_strict(records: &Records) -> bool {
     records.get_live(Places::NAME, Places::ID).is_some()

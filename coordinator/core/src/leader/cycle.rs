@@ -225,7 +225,7 @@ impl<'a> Cycle<'a> {
             return Step::Wait(Waits::shortly("waits for other preemptions to end".into()));
         }
         let is_head = is_first && allowed >= needs && self.heads.len() < HEADS_MAX;
-        let holds_queue = !backfills && asks.hosts.is_any();
+        let holds_queue = !backfills && asks.hosts.is_any() && !leader.has_dedicated();
         let waits = (is_head || allowed < needs).then(|| Waits { holds_queue, ..waits() });
         self.searches += usize::from(searches);
         self.heads.extend(is_head.then(|| Head::new(workload)));
@@ -346,8 +346,8 @@ impl Cycle<'_> {
                 total - leader.fit_beside_endpoints(&asks)
             ),
         };
-        let text =
-            format!("{}, {why}; other workloads may run first", leader.what_it_needs(workload));
+        let (needed, closed) = (leader.what_it_needs(workload), leader.closed_to(workload));
+        let text = format!("{needed}, {why}{closed}; other workloads may run first");
         // Right after an election the cluster only looks small.
         let holds_queue = !leader.is_past_grace(now);
         Some(Waits { holds_queue, ..kept_back.unwrap_or_else(|| Waits::for_slots(text)) })

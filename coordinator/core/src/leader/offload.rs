@@ -102,6 +102,7 @@ impl Leader {
     /// The worker with the fewest heavy tasks, and then the most memory. Its slots do not matter.
     fn place_offload(&self, eligible: &Eligible) -> Place {
         let fit = self.workers.values().filter(|it| it.takes_offloads && it.takes_tasks());
+        let fit = fit.filter(|worker| self.restriction(worker).is_none());
         let fit = fit.filter(|worker| match eligible {
             Eligible::All => true,
             Eligible::OnHost(host) => worker.host == *host,

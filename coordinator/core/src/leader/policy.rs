@@ -94,7 +94,7 @@ impl Workload {
                 Spec::Replicas(_) => true,
                 Spec::Command(spec) => spec.app,
             };
-        Asks { cpus, memory, gpus, hosts, is_small }
+        Asks { cpus, memory, gpus, hosts, is_small, project: Some(self.project().to_owned()) }
     }
 
     /// The user's program that its tasks run.

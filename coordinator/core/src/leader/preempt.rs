@@ -146,7 +146,8 @@ impl Leader {
             let is_it = |holder: &Holder<'_>| holder.is_guaranteed && holder.workload.id == job.id;
             let borrows = || !usage.of(job.project()).iter().any(is_it);
             let mut workers = job.gang().iter().filter_map(|it| self.workers.get(&it.worker));
-            (hosts.is_any() || workers.any(|worker| hosts.allows(&worker.resources)))
+            let is_any = hosts.is_any() && !self.is_strict;
+            (is_any || workers.any(|it| hosts.allows(&it.resources) && self.serves(it, claim.workload)))
                 && match job.project() == project {
                     true => is_lower,
                     false => !is_own && (is_lower || claim.is_guaranteed) && borrows(),

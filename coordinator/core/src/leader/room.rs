@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::ids::{Name, Rank, TaskId};
+use api::protocol::tenant::Isolation;
 use api::queue::Hosts;
 use api::records::Placement;
 use api::resources::{GrantedResources, HostResources, InstanceSize};
@@ -23,6 +24,8 @@ pub(super) struct Asks {
     pub(super) hosts: Hosts,
     /// It is a replica or an app that asks for none of these resources, so it uses an endpoint slot where there are such.
     pub(super) is_small: bool,
+    /// Absent: the question is only about resources.
+    pub(super) project: Option<String>,
 }
 
 /// What is free on one worker. Resources that the worker did not report are unlimited.
@@ -37,6 +40,8 @@ pub(super) struct Room {
     /// The small replicas and apps on it. While a model changes, there can be more than endpoint slots; these take other slots.
     small: u32,
     host: Arc<HostResources>,
+    /// Absent: it serves all projects.
+    restriction: Option<Arc<Isolation>>,
 }
 
 pub(super) type Rooms = BTreeMap<Name, Room>;
@@ -56,6 +61,7 @@ impl Room {
             all_slots: slots,
             small: 0,
             host: Arc::clone(host),
+            restriction: None,
         }
     }
 
@@ -66,7 +72,7 @@ impl Room {
 
     /// What would be free without any task.
     pub(super) fn emptied(&self) -> Self {
-        Self::of(self.all_slots, &self.host)
+        Self { restriction: self.restriction.clone(), ..Self::of(self.all_slots, &self.host) }
     }
 
     /// How many tasks fit that need this.
@@ -75,7 +81,9 @@ impl Room {
             true => self.host.endpoint_slots.saturating_sub(self.small),
             false => self.slots,
         };
-        if fits == 0 || !asked.hosts.allows(&self.host) {
+        let restricted = self.restriction.as_ref().zip(asked.project.as_ref());
+        let is_closed = restricted.is_some_and(|(it, project)| !it.serves(project));
+        if fits == 0 || is_closed || !asked.hosts.allows(&self.host) {
             return 0;
         }
         if let Some(cpus) = asked.cpus {
@@ -215,6 +223,12 @@ pub(super) fn assign(rooms: &mut Rooms, gang: &mut [Placement], asked: &Asks) {
 }
 
 impl Leader {
+    /// What a worker has without any task.
+    fn room_of(&self, worker: &Worker) -> Room {
+        let restriction = self.restriction(worker).cloned().map(Arc::new);
+        Room { restriction, ..Room::of(worker.slots, &worker.resources) }
+    }
+
     /// Whether a workload takes endpoint slots, on whichever worker it runs.
     pub(super) fn takes_endpoint_slots(&self, workload: &Workload) -> bool {
         !self.workers.is_empty()
@@ -240,7 +254,7 @@ impl Leader {
         let taking = self.workers.iter().filter(|(_, worker)| worker.takes_tasks());
         let mut rooms: Rooms = taking
             .map(|(name, worker)| {
-                let mut room = Room::of(worker.slots, &worker.resources);
+                let mut room = self.room_of(worker);
                 for (id, task) in &worker.tasks {
                     room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
                 }
@@ -259,7 +273,7 @@ impl Leader {
     /// What is free when the workloads that are ending have ended, and the spares.
     pub(super) fn rooms_soon(&self) -> Rooms {
         let taking = self.workers.iter().filter(|(_, worker)| worker.takes_tasks());
-        let empty = taking.map(|(name, it)| (name.clone(), Room::of(it.slots, &it.resources)));
+        let empty = taking.map(|(name, it)| (name.clone(), self.room_of(it)));
         let mut rooms: Rooms = empty.collect();
         for workload in self.index.placed().filter(|workload| !workload.is_ending()) {
             shift(&mut rooms, workload, Room::take, &|_, _| 0, 0);
@@ -284,7 +298,7 @@ impl Leader {
     fn fit_beside(&self, asked: &Asks, stays: impl Fn(&TaskId) -> bool) -> u32 {
         let is_expected = |w: &&Worker| !w.is_lost && !w.is_leaving && !w.health.has_failed();
         let fits = |worker: &Worker| {
-            let mut room = Room::of(worker.slots, &worker.resources);
+            let mut room = self.room_of(worker);
             let staying = worker.tasks.iter().filter(|(id, _)| stays(id));
             for (id, task) in staying {
                 room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::price::{HostPrice, SlotRate};
 use api::protocol::session::{CoordinatorMessage, ExitCause, LeaveScope, TaskView, WorkerHello};
+use api::protocol::tenant::Isolation;
 use api::records::{Placement, WorkerView};
 use api::resources::{GrantedResources, HostResources};
 use api::units::Span;
@@ -134,6 +135,7 @@ pub(super) struct Worker {
     pub(super) takes_offloads: bool,
     /// Whether its release lets programs be ranks.
     pub(super) has_rank_sockets: bool,
+    pub(super) isolation: Isolation,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
     pub(super) incarnation: u64,
@@ -239,6 +241,7 @@ impl Leader {
             slots,
             takes_offloads: hello.takes_offloads,
             has_rank_sockets: hello.has_rank_sockets,
+            isolation: hello.isolation,
             saving: hello.saving.into_iter().map(|task| (task, now)).collect(),
             resources: Arc::new(resources),
             price,
@@ -284,6 +287,7 @@ impl Leader {
                  cluster.toml"
             ));
         }
+        self.check_isolation(hello)?;
         let Some(former) = self.workers.get(&hello.name) else {
             if self.workers.len() >= WORKERS_MAX {
                 return Err(format!("{WORKERS_MAX} workers are attached: no more are accepted"));

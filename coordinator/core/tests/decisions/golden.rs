@@ -22,7 +22,7 @@
 //! steps RUN     of a pipeline, with their attempts
 //! task TICKET JSON | task TICKET ERROR …     ends a task
 //! attempt TICKET [host=H|none] [after-error | WHY THE LAST ONE WAS LOST …]     a heavy task is ready
-//! hello WORKER [release=earlier] [slots=2] [endpoint_slots=8] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [saving=TASK] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
+//! hello WORKER [release=earlier] [obstacle=WHY_IT_CANNOT_CONFINE] [serves=PROJECT] [slots=2] [endpoint_slots=8] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [saving=TASK] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
 //! drain WORKER [deadline=120000] [if-idle] | undrain WORKER
@@ -669,6 +669,11 @@ impl Stage {
             takes_offloads: !words.pairs.contains_key("release"),
             holds_points: true,
             has_rank_sockets: !words.pairs.contains_key("release"),
+            isolation: api::protocol::tenant::Isolation {
+                can_confine: ["release", "obstacle"].iter().all(|key| !words.pairs.contains_key(key)),
+                obstacle: text("obstacle", "").replace('_', " "),
+                project: words.pairs.get("serves").map(|it| (*it).to_owned()),
+            },
             saving: words.pairs.get("saving").map(|id| task(id)).into_iter().collect(),
             tasks,
             ..hello(worker, slots)

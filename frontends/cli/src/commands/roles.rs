@@ -85,6 +85,7 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
 pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     let mut config = required_config(global, "worker")?;
     args.prices.apply(&mut config.worker);
+    config.worker.project = global.project.clone().or(config.worker.project.take());
     config.validate()?;
     config.worker.labels.extend(args.label.iter().cloned());
     api::queue::check_labels(&config.worker.labels).map_err(CliError::usage)?;

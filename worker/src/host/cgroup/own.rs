@@ -15,6 +15,8 @@ pub(super) const OWN_LEAF: &str = "cohort-worker";
 pub(super) enum Controller {
     Memory,
     Cpu,
+    /// The tree of version 2, whichever controllers it has.
+    None,
 }
 
 impl Controller {
@@ -22,6 +24,7 @@ impl Controller {
         match self {
             Self::Memory => "memory",
             Self::Cpu => "cpu",
+            Self::None => "none",
         }
     }
 }
@@ -57,6 +60,8 @@ impl Own {
             let mount = root.join(point.trim_start_matches('/'));
             let controllers = || fs::read_to_string(mount.join("cgroup.controllers"));
             let (is_unified, is_here) = match kind {
+                "cgroup2" if controller == Controller::None => (true, true),
+                "cgroup" if controller == Controller::None => continue,
                 "cgroup2" => (true, controllers().is_ok_and(|all| has(all.trim(), ' '))),
                 "cgroup" => (false, has(options, ',')),
                 _ => continue,
@@ -76,14 +81,16 @@ impl Own {
         None
     }
 
+    /// The group in which the worker was started.
+    pub(super) fn folder(&self) -> PathBuf {
+        let above = self.path.parent().filter(|_| self.path.ends_with(OWN_LEAF));
+        self.mount.join(above.unwrap_or(&self.path))
+    }
+
     /// The group below which the worker may create groups.
     pub(super) fn given(self) -> Option<Group> {
-        let path = match self.path.ends_with(OWN_LEAF) {
-            true => self.path.parent()?,
-            false => &self.path,
-        };
-        let folder = self.mount.join(path);
-        let is_given = path.as_os_str().is_empty() || is_delegated(&folder);
+        let folder = self.folder();
+        let is_given = folder == self.mount || is_delegated(&folder);
         let is_writable = access(&folder, AccessFlags::W_OK).is_ok();
         (is_given && is_writable).then_some(Group { folder, is_unified: self.is_unified })
     }

@@ -125,6 +125,7 @@ async fn surroundings(
         first_use: FirstUse::new(program.clone(), HostResources::default()),
         program,
         control_groups: ControlGroups::open("standalone"),
+        fences: Default::default(),
         stop_timeout: Duration::ZERO,
         stopped_timeout: Duration::ZERO,
         scratch: dir.join("scratch"),

@@ -65,6 +65,7 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
         program: PathBuf::new(),
         resources: HostResources { gpus: GpuList::Count(2).gpus(), ..HostResources::default() },
         control_groups,
+        fences: Default::default(),
         stop_timeout: Duration::from_secs(60),
         stopped_timeout: Duration::ZERO,
         scratch: PathBuf::new(),

@@ -18,7 +18,6 @@ use tracing::debug;
 
 use super::{Peer, bind, tell};
 use crate::exec::ExecPlan;
-use crate::host::cgroup::TaskGroup;
 use crate::host::procfs::Stat;
 use crate::tasks::process::{Launch, Spawner};
 use crate::tasks::run_folder::view::METRICS_FILE;
@@ -143,7 +142,7 @@ impl Server {
 impl Recipe {
     /// `folder`: for the files of the server.
     pub(super) fn new(spawner: Spawner, launch: &Launch, plan: ExecPlan, folder: &Path) -> Self {
-        let mut launch = Launch { limits: TaskGroup::default(), ..launch.clone() };
+        let mut launch = Launch { limits: launch.limits.without_limits(), ..launch.clone() };
         let site = Some(folder.join("site"));
         let mut plan = ExecPlan {
             site,

@@ -342,6 +342,9 @@ impl Report {
             let found =
                 answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
             let unhealthy = format!("it gets no work: {reason}");
+            let isolation = found.map(|it| &it.isolation).filter(|it| team.are_roles_on && !it.serves_all());
+            let limit = isolation.map(|it| format!("it {}", it.limit())).unwrap_or_default();
+            let is_dedicated = isolation.is_some_and(|it| it.project.is_some());
             let (state, detail, advice) = match (state, found) {
                 (WorkerState::Away, _) => (
                     Warning,
@@ -358,10 +361,21 @@ impl Report {
                     "it has not reported on its host",
                     "try again, as it may be busy; else upgrade it and the coordinators, or run `cluster doctor --host-only` there",
                 ),
+                (_, Some(host)) if team.are_roles_strict && is_dedicated && !host.is_root => (
+                    Warning,
+                    "it serves one project and is not root, so the jobs of that project can read its keys and those of the store",
+                    "run the worker as root, unless you trust that project with the whole store",
+                ),
+                _ if team.are_roles_strict && is_dedicated => (Passed, limit.as_str(), ""),
                 (_, Some(host)) if team.are_roles_on && !host.is_root => (
                     Failed,
                     "it is not root, so every job there can read the cluster's token and the files of other projects",
                     "run the worker as root, which gives each project a user of its own",
+                ),
+                _ if isolation.is_some() && !is_dedicated => (
+                    if team.are_roles_strict { Failed } else { Warning },
+                    limit.as_str(),
+                    "with `--strict` it gets no work; see docs/reference/confinement.md",
                 ),
                 _ => (Passed, "connected", ""),
             };
@@ -406,7 +420,8 @@ impl Report {
                     "members of the project `default` can use every bucket that no project has claimed; {found}"
                 ),
                 "claim those in use with `cluster project set NAME --bucket BUCKET`, close backups of earlier releases with \
-                 `cluster roles close ADDRESS`, then run `cluster roles on --strict`",
+                 `cluster roles close ADDRESS`, then run `cluster roles on --strict`, which also keeps jobs from the \
+                 host's loopback and metadata service, and limits their disk and processes",
             ),
             (false, _) if team.users > 0 => (
                 Warning,

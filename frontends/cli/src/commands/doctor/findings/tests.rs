@@ -10,6 +10,7 @@ fn host(worker: &str) -> HostFacts {
     HostFacts {
         worker: worker.into(),
         is_root: true,
+        isolation: api::protocol::tenant::Isolation { can_confine: true, ..Default::default() },
         disks: vec![Disk { folder: "/var/cohort".into(), free_bytes: 1 << 40 }],
         certificate: Some(Certificate::Valid),
         store_uri: "s3://store/cohort".into(),
@@ -163,6 +164,10 @@ fn ports_that_others_cannot_use_are_named() {
 #[test]
 fn roles_need_root_and_should_be_strict() {
     gives("failed workers [worker b]", "not root", |it| second(it).is_root = false);
+    gives("failed workers [worker b]", "upgrade it", |it| second(it).isolation.can_confine = false);
+    gives("warning workers [worker b]", "one project", |it| {
+        (second(it).is_root, second(it).isolation.project) = (false, Some("vision".into()));
+    });
     gives("warning buckets []", "--strict", |it| team(it).are_roles_strict = false);
     gives("warning buckets []", "roles are off", |it| {
         team(it).are_roles_on = false;

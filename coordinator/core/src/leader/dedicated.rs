@@ -1,0 +1,41 @@
+//! With `--strict`, a worker that cannot confine tasks serves one project, or none. So does any worker that names a project.
+
+use api::protocol::session::WorkerHello;
+use api::protocol::tenant::Isolation;
+
+use super::Leader;
+use super::index::Workload;
+use super::workers::Worker;
+
+impl Leader {
+    /// What keeps projects off a worker. `None`: it serves all.
+    pub(super) fn restriction<'a>(&self, worker: &'a Worker) -> Option<&'a Isolation> {
+        Some(&worker.isolation).filter(|it| self.is_strict && !it.serves_all())
+    }
+
+    pub(super) fn serves(&self, worker: &Worker, workload: &Workload) -> bool {
+        self.restriction(worker).is_none_or(|it| it.serves(workload.project()))
+    }
+
+    /// Whether projects wait for different workers.
+    pub(super) fn has_dedicated(&self) -> bool {
+        self.is_strict && self.workers.values().any(|it| !it.isolation.serves_all())
+    }
+
+    /// Such as "; `w1` serves only project `a`", if a workload may not use some worker.
+    pub(super) fn closed_to(&self, workload: &Workload) -> String {
+        let mut closed = self.workers.iter().filter(|(_, it)| !it.is_lost && !self.serves(it, workload));
+        let first = self.is_strict.then(|| closed.next()).flatten();
+        first.map(|(name, it)| format!("; `{name}` {}", it.isolation.limit())).unwrap_or_default()
+    }
+
+    /// Refuses a worker that could get no task. One with tasks from before `--strict` may finish them.
+    pub(super) fn check_isolation(&self, hello: &WorkerHello) -> Result<(), String> {
+        let Isolation { can_confine, project, .. } = &hello.isolation;
+        let is_idle = hello.tasks.is_empty() && hello.saving.is_empty();
+        match self.is_strict && is_idle && !can_confine && project.is_none() {
+            true => Err(format!("this worker {}", hello.isolation.limit())),
+            false => Ok(()),
+        }
+    }
+}
