@@ -136,8 +136,11 @@ impl Worker {
         let spooler = Spooler::start(folder.logs(), config.worker.log_bytes.0).map_err(thread)?;
         let flights = FlightKeeper::new(store.clone());
         let archive = Archive::start(store.clone(), folder.logs(), spooler.grown.clone());
-        let folders =
-            Arc::new(RunFolders::new(options.dir.join("runs"), store.clone(), options.name.clone()));
+        let folders = Arc::new(RunFolders::new(
+            options.dir.join("runs"),
+            store.clone(),
+            options.name.clone(),
+        ));
         let fences = Fences::new(&config.worker, Arc::clone(&folders));
         let examiner = Examiner::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());

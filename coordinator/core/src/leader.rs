@@ -206,7 +206,11 @@ impl Leader {
         if let Some(transaction) = &mut decision.transaction {
             self.add_events(records, &mut transaction.writes, is_request);
             self.owners.written(&transaction.writes);
-            self.has_old_terms = transaction.writes.iter().map(|it| it.key()).any(|key| key.kind == Project::NAME || team::sets_strictness(&key.kind));
+            self.has_old_terms = transaction
+                .writes
+                .iter()
+                .map(|it| it.key())
+                .any(|key| key.kind == Project::NAME || team::sets_strictness(&key.kind));
             records.bury(&mut transaction.writes);
         }
         decision

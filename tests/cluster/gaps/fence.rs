@@ -77,9 +77,11 @@ impl Site {
         }
         // The program may be in a folder that only root can read.
         let (built, program) = (env!("CARGO_BIN_EXE_cluster"), site.folder.join("cluster"));
-        let copied = fs::hard_link(built, &program).or_else(|_| fs::copy(built, &program).map(drop));
+        let copied =
+            fs::hard_link(built, &program).or_else(|_| fs::copy(built, &program).map(drop));
         copied.expect("copied");
-        site.running = Some(Running::start(&mut site.line(&site.config("c", ""), &[], "coordinator")));
+        site.running =
+            Some(Running::start(&mut site.line(&site.config("c", ""), &[], "coordinator")));
         eventually("the coordinator", || (site.ask("workers").code == 0).then_some(()));
         site.does("user add ada --administrator");
         site.does(&format!("project add {first} --folder {}", site.folder.join("given").display()));
@@ -169,7 +171,8 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
     // The processes of a user count on the whole machine, so no other test has these projects.
     let site = Site::start(&[], ["modest", "greedy"]);
     site.does("roles on --strict");
-    let (config, disk) = (site.config("w", "[worker]\nproject_processes = 100\n"), site.folder.join("w"));
+    let (config, disk) =
+        (site.config("w", "[worker]\nproject_processes = 100\n"), site.folder.join("w"));
     fs::create_dir(&disk).expect("a folder");
     let mount = format!("mount -t tmpfs -o size=64m disk {}; exec \"$@\"", disk.display());
     let around = ["unshare", "--mount", "sh", "-ec", mount.as_str(), "sh"];
@@ -181,11 +184,15 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
     };
     let work = "head -c 8M /dev/zero | cat > \"$CLUSTER_CHECKPOINT_DIR/state\"";
     let signal = site.folder.join("given/go");
-    let waits = format!("echo step $((6 * 7)); until [ -e {} ]; do sleep 0.1; done; {work}", signal.display());
+    let waits = format!(
+        "echo step $((6 * 7)); until [ -e {} ]; do sleep 0.1; done; {work}",
+        signal.display()
+    );
     let steady = site.begins("modest", ["sh", "-ec", &waits], "step 42");
 
     for place in ["$HOME", "/tmp"] {
-        let fills = format!("for n in $(seq 100); do head -c 1M /dev/zero > {place}/$n; done; sleep 600");
+        let fills =
+            format!("for n in $(seq 100); do head -c 1M /dev/zero > {place}/$n; done; sleep 600");
         let ended = site.runs("greedy", ["sh", "-c", &fills]);
         assert!(ended.code != 0 && ended.stderr.contains("worker.project_disk"), "{ended:?}");
         eventually("free space", || (free_megabytes() > 56).then_some(()));
@@ -205,7 +212,8 @@ fn a_worker_that_is_not_root_serves_one_project_or_is_refused() {
     site.does("roles on --strict");
     let (config, log) = (site.config("w", ""), site.folder.join("log"));
     let logged = format!("exec \"$@\" 2> {}", log.display());
-    let refused = Running::start(&mut site.line(&config, &["sh", "-c", &logged, "sh"], "worker --name w"));
+    let refused =
+        Running::start(&mut site.line(&config, &["sh", "-c", &logged, "sh"], "worker --name w"));
     site.does("--project speech run -d --name waits -- true");
     eventually("the refusal", || {
         assert_eq!(site.does("--json workers"), "");

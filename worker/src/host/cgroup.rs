@@ -62,7 +62,10 @@ impl ControlGroups {
     pub(crate) fn open(mark: &str) -> Self {
         let prefix = format!("cohort-{mark}-");
         let given = |controller| Some(Own::find(Path::new("/"), controller)?.given()?.folder);
-        for folder in [given(Controller::Memory), given(Controller::Cpu), fence::parent()].into_iter().flatten() {
+        for folder in [given(Controller::Memory), given(Controller::Cpu), fence::parent()]
+            .into_iter()
+            .flatten()
+        {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
                 if entry.file_name().to_string_lossy().starts_with(&prefix) {
                     remove(&entry.path());

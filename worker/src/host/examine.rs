@@ -67,7 +67,8 @@ impl Examiner {
                 )
             }
         };
-        let facts = Box::new(HostFacts { worker, version, isolation, pythons, python_problems, ..found });
+        let facts =
+            Box::new(HostFacts { worker, version, isolation, pythons, python_problems, ..found });
         ledger.answer(&WorkerMessage::Examined { key, time_ms: api::now_ms(), facts });
     }
 }

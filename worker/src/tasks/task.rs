@@ -230,7 +230,11 @@ impl Task {
         id
     }
 
-    async fn live(mut self, log: &mut Option<Capture>, fenced: &mut Option<Fenced>) -> io::Result<ExitCause> {
+    async fn live(
+        mut self,
+        log: &mut Option<Capture>,
+        fenced: &mut Option<Fenced>,
+    ) -> io::Result<ExitCause> {
         if let Some(tenancy) = self.program.tenancy.clone() {
             let mut kill = self.kill.clone();
             let (shared, workload) = (self.shared.clone(), self.id.workload.clone());
@@ -411,7 +415,9 @@ impl Task {
         let failed = lock(&failed).take();
         let mut cause = match (exceeded, too_large) {
             (Some(limit), _) => ExitCause::OutOfMemory { limit },
-            (_, Some(message)) => ExitCause::Code { code: 1, message, retryable: false, damaged: None },
+            (_, Some(message)) => {
+                ExitCause::Code { code: 1, message, retryable: false, damaged: None }
+            }
             _ => exit_cause(status, ordered, failed, &last_error),
         };
         if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) =

@@ -98,7 +98,11 @@ impl Disks {
     }
 
     /// Waits until the project with this home is within its limit.
-    pub(super) async fn admit(self: &Arc<Self>, home: &Path, workload: Name) -> io::Result<DiskUse> {
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        home: &Path,
+        workload: Name,
+    ) -> io::Result<DiskUse> {
         let project = home.parent().unwrap_or(home).to_owned();
         let entry = Arc::new(Entry { project, workload, verdict: watch::Sender::new(None) });
         while !self.add(&entry)? {
@@ -124,8 +128,9 @@ impl Disks {
         loop {
             let room = self.look(None);
             let mut state = lock(&self.state);
-            let (since, took) =
-                state.counted.map_or((Duration::MAX, Duration::ZERO), |(at, took)| (at.elapsed(), took));
+            let (since, took) = state
+                .counted
+                .map_or((Duration::MAX, Duration::ZERO), |(at, took)| (at.elapsed(), took));
             let is_due = room == 0 || !state.over.is_empty();
             if state.over.is_empty() && state.tasks.is_empty() {
                 state.is_watched = false;
@@ -147,7 +152,8 @@ impl Disks {
         let mut state = lock(&self.state);
         state.taken += state.free.saturating_sub(space.free);
         state.free = space.free;
-        let asked = state.used.iter().filter(|(folder, _)| project.is_none_or(|it| it == folder.as_path()));
+        let asked =
+            state.used.iter().filter(|(folder, _)| project.is_none_or(|it| it == folder.as_path()));
         let used = asked.map(|(_, used)| *used).max().unwrap_or(0);
         let room = self.limit_on(&space).saturating_sub(used + state.taken);
         // Another count would find what the last one has found.
@@ -175,7 +181,8 @@ impl Disks {
             state.over.clone()
         };
         for (project, excess) in over {
-            if all.get_mut(&project).is_none_or(|used| self.reduce(&project, used, &excess, &space)) {
+            if all.get_mut(&project).is_none_or(|used| self.reduce(&project, used, &excess, &space))
+            {
                 lock(&self.state).over.remove(&project);
             }
         }
@@ -342,7 +349,9 @@ mod tests {
             let mut space = Space::default();
             (space.size, space.free) = (1_000, free);
             let found = excesses(&all.collect(), 500, &space, |_| false).into_iter();
-            Vec::from_iter(found.map(|(it, excess)| format!("{} {}", it.display(), excess.is_at_fault)))
+            Vec::from_iter(
+                found.map(|(it, excess)| format!("{} {}", it.display(), excess.is_at_fault)),
+            )
         };
         assert_eq!(over([501, 400], 10), ["a true"]);
         assert_eq!(over([480, 490], 30), ["b false"]);

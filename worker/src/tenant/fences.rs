@@ -69,7 +69,9 @@ impl Fences {
             return Ok(None);
         }
         let (Some(jail), Some(disks)) = (jail, disks.clone()) else {
-            return Err(io::Error::other("cannot confine it: its project has no user on this host"));
+            return Err(io::Error::other(
+                "cannot confine it: its project has no user on this host",
+            ));
         };
         let disk = disks.admit(&jail.home(), workload).await?;
         let fence = tokio::task::spawn_blocking(move || {
@@ -93,8 +95,10 @@ impl Fences {
         if let Some(fence) = made.get(&user).and_then(Weak::upgrade) {
             return Ok(fence);
         }
-        let processes =
-            self.settings.project_processes.map_or_else(|| processes_max() / 2, |it| it.get().into());
+        let processes = self
+            .settings
+            .project_processes
+            .map_or_else(|| processes_max() / 2, |it| it.get().into());
         let fence = Fence::new(&shared.control_groups, user, &open, (processes, file_bytes))?;
         let fence = Arc::new(fence);
         made.insert(user, Arc::downgrade(&fence));
@@ -105,9 +109,11 @@ impl Fences {
     fn open(&self, tenant: &Tenant, shared: &Surroundings) -> Vec<SocketAddr> {
         // `NO_PROXY` often names the metadata service.
         let is_passed_on = |name: &str| {
-            !name.eq_ignore_ascii_case("NO_PROXY") && (is_inherited(name) || name.starts_with("AWS_ENDPOINT_URL"))
+            !name.eq_ignore_ascii_case("NO_PROXY")
+                && (is_inherited(name) || name.starts_with("AWS_ENDPOINT_URL"))
         };
-        let variables = std::env::vars_os().filter(|(name, _)| is_passed_on(&name.to_string_lossy()));
+        let variables =
+            std::env::vars_os().filter(|(name, _)| is_passed_on(&name.to_string_lossy()));
         let variables = Vec::from_iter(variables.filter_map(|(_, value)| value.into_string().ok()));
         let store = &shared.store;
         let own = [&shared.tracking_url, &tenant.url, &store.s3.endpoint, &store.gcs.endpoint];

@@ -24,7 +24,8 @@ impl Leader {
 
     /// Such as "; `w1` serves only project `a`", if a workload may not use some worker.
     pub(super) fn closed_to(&self, workload: &Workload) -> String {
-        let mut closed = self.workers.iter().filter(|(_, it)| !it.is_lost && !self.serves(it, workload));
+        let mut closed =
+            self.workers.iter().filter(|(_, it)| !it.is_lost && !self.serves(it, workload));
         let first = self.is_strict.then(|| closed.next()).flatten();
         first.map(|(name, it)| format!("; `{name}` {}", it.isolation.limit())).unwrap_or_default()
     }

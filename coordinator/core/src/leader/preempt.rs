@@ -147,7 +147,8 @@ impl Leader {
             let borrows = || !usage.of(job.project()).iter().any(is_it);
             let mut workers = job.gang().iter().filter_map(|it| self.workers.get(&it.worker));
             let is_any = hosts.is_any() && !self.is_strict;
-            (is_any || workers.any(|it| hosts.allows(&it.resources) && self.serves(it, claim.workload)))
+            (is_any
+                || workers.any(|it| hosts.allows(&it.resources) && self.serves(it, claim.workload)))
                 && match job.project() == project {
                     true => is_lower,
                     false => !is_own && (is_lower || claim.is_guaranteed) && borrows(),

@@ -282,7 +282,9 @@ impl Leader {
         let rooms = self.rooms();
         let suits = |old: &Placement| {
             gpus_on(&old.worker, &rooms, endpoint, spec).len() >= spec.gpus.unwrap_or(0) as usize
-                && worker(old).is_none_or(|worker| spec.serving.hosts.allows(&worker.resources) && self.serves(worker, endpoint))
+                && worker(old).is_none_or(|worker| {
+                    spec.serving.hosts.allows(&worker.resources) && self.serves(worker, endpoint)
+                })
         };
         if let Some(old) = old.iter().find(|old| shares(old)) {
             self.retire_replica(draft, endpoint, old.rank);

@@ -670,7 +670,9 @@ impl Stage {
             holds_points: true,
             has_rank_sockets: !words.pairs.contains_key("release"),
             isolation: api::protocol::tenant::Isolation {
-                can_confine: ["release", "obstacle"].iter().all(|key| !words.pairs.contains_key(key)),
+                can_confine: ["release", "obstacle"]
+                    .iter()
+                    .all(|key| !words.pairs.contains_key(key)),
                 obstacle: text("obstacle", "").replace('_', " "),
                 project: words.pairs.get("serves").map(|it| (*it).to_owned()),
             },

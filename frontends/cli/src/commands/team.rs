@@ -26,7 +26,7 @@ use crate::output;
 pub enum RolesCommand {
     /// Require a key, a session or the cluster's token for every request, and confine jobs to their projects.
     On {
-        /// A bucket that no project has claimed is nobody's, instead of the default project's [default: as it is].
+        /// Confine every task, refuse workers that cannot, and close the buckets that no project has claimed [default: as it is].
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         strict: Option<bool>,
     },

@@ -1,7 +1,10 @@
 //! The control group that all processes of a project start in, with `--strict`. It has no limits of its own. The kernel
 //! applies a [`Filter`] to it, and each process gets limits that it cannot raise.
 
-#![allow(unsafe_code, reason = "a process must be in the group before it runs, so it enters between fork and exec")]
+#![allow(
+    unsafe_code,
+    reason = "a process must be in the group before it runs, so it enters between fork and exec"
+)]
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -35,13 +38,17 @@ impl Fence {
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let version = Vec::from_iter(release.split('.').map_while(|it| it.parse::<u32>().ok()));
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        if version[..] < KERNEL_MIN[..] && ["net_cls", "net_prio"].iter().any(|it| groups.contains(it)) {
+        if version[..] < KERNEL_MIN[..]
+            && ["net_cls", "net_prio"].iter().any(|it| groups.contains(it))
+        {
             return Err("its Linux is older than 5.15 and uses control groups of version 1".into());
         }
         let folder = parent().ok_or("it has no control groups of version 2")?;
         access(&folder, AccessFlags::W_OK)
             .map_err(|error| format!("it cannot write to `{}` ({error})", folder.display()))?;
-        Filter::load(0, &[]).map(drop).map_err(|error| format!("it cannot load BPF programs ({error})"))
+        Filter::load(0, &[])
+            .map(drop)
+            .map_err(|error| format!("it cannot load BPF programs ({error})"))
     }
 
     /// `open`: what `user` may reach besides its own ports. `processes`: how many it may have on this host, with threads.
@@ -52,12 +59,14 @@ impl Fence {
         open: &[SocketAddr],
         (processes, file_bytes): (u64, u64),
     ) -> io::Result<Self> {
-        let mut limits = [(Resource::RLIMIT_NPROC, processes), (Resource::RLIMIT_FSIZE, file_bytes)];
+        let mut limits =
+            [(Resource::RLIMIT_NPROC, processes), (Resource::RLIMIT_FSIZE, file_bytes)];
         for (resource, limit) in &mut limits {
             *limit = getrlimit(*resource)?.1.min(*limit);
         }
         let filter = Filter::load(user, open)?;
-        let name = format!("{}project-{}", groups.prefix, random_hex::<8>().map_err(io::Error::other)?);
+        let name =
+            format!("{}project-{}", groups.prefix, random_hex::<8>().map_err(io::Error::other)?);
         let folder = parent().ok_or(io::ErrorKind::NotFound)?.join(name);
         fs::create_dir(&folder)?;
         let fence = Self { folder, filter, limits };

@@ -135,7 +135,8 @@ impl Filter {
 fn at_creation(tag: i32) -> Vec<Instruction> {
     let mut code = vec![op(SET, 0, 0, 0, tag), op(STORE32, 1, 0, SOCKET_PRIORITY, 0)];
     code.push(op(LOAD32, 2, 1, SOCKET_PROTOCOL, 0));
-    for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_UDP, libc::IPPROTO_ICMP, libc::IPPROTO_ICMPV6] {
+    for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_UDP, libc::IPPROTO_ICMP, libc::IPPROTO_ICMPV6]
+    {
         code.push(op(SKIP_UNLESS32, 2, 0, 2, protocol));
         code.extend(ALLOW);
     }

@@ -83,7 +83,8 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// The bytes of the files without a name that the processes of a user have open on the disk of `folder`.
 fn deleted(user: u32, folder: &Path) -> u64 {
     let device = folder.metadata().map(|it| it.dev()).ok();
-    let processes = entries(Path::new("/proc")).filter(|it| it.metadata().is_ok_and(|it| it.uid() == user));
+    let processes =
+        entries(Path::new("/proc")).filter(|it| it.metadata().is_ok_and(|it| it.uid() == user));
     // Asking another file system could hang.
     let is_deleted = |open: &PathBuf| {
         fs::read_link(open).is_ok_and(|it| it.as_os_str().as_bytes().ends_with(b" (deleted)"))
@@ -114,7 +115,8 @@ impl Tally {
         for entry in fs::read_dir(descriptor(&folder)).into_iter().flatten().flatten() {
             let Ok(found) = entry.metadata() else { continue };
             self.add(&found);
-            if found.is_dir() && (depth == DEPTH_MAX || !self.add_folder(&entry.path(), depth + 1)) {
+            if found.is_dir() && (depth == DEPTH_MAX || !self.add_folder(&entry.path(), depth + 1))
+            {
                 return false;
             }
         }

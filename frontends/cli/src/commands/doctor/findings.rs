@@ -342,7 +342,8 @@ impl Report {
             let found =
                 answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
             let unhealthy = format!("it gets no work: {reason}");
-            let isolation = found.map(|it| &it.isolation).filter(|it| team.are_roles_on && !it.serves_all());
+            let isolation =
+                found.map(|it| &it.isolation).filter(|it| team.are_roles_on && !it.serves_all());
             let limit = isolation.map(|it| format!("it {}", it.limit())).unwrap_or_default();
             let is_dedicated = isolation.is_some_and(|it| it.project.is_some());
             let (state, detail, advice) = match (state, found) {
