@@ -34,6 +34,11 @@ done
 dir=$PWD/.cohort/ssh
 mkdir -p "$dir"
 
+# Prints the unit of systemd. `cluster launch` puts its text here.
+unit() {
+    cat "$(dirname "$0")/systemd/cohort@.service"
+}
+
 # Prints $1 as a string of TOML.
 toml() { printf '"%s"' "$(printf %s "$1" | sed -z 's/["\\]/\\&/g; s/\n/\\n/g')"; }
 
@@ -142,25 +147,9 @@ cluster certs --output "$dir" --names "$names${aliases:+,$aliases}" >/dev/null
 config "$dir" 1 "" >"$dir/cluster.toml"
 # With roles on, the users of the projects run it, too.
 install -m 755 "$(command -v cluster)" "$dir"
-cat >"$dir/cohort@.service" <<'UNIT'
-[Unit]
-Description=Cohort %i
-Wants=network-online.target
-After=network-online.target
-# DNS or the store may be ready only long after the start.
-StartLimitIntervalSec=0
-[Service]
-WorkingDirectory=%h/cohort
-ExecStart=%h/cohort/cluster %i --config host.toml
-Restart=on-failure
-RestartSec=5
-Delegate=yes
-KillMode=mixed
-TimeoutStopSec=120
-LimitNOFILE=65536
-[Install]
-WantedBy=default.target
-UNIT
+# Everything is in ~/cohort, so that an ordinary user can install it, too.
+unit | sed '/^StateDirectory=/d; s|^WorkingDirectory=.*|WorkingDirectory=%h/cohort|
+    s|^ExecStart=.*|ExecStart=%h/cohort/cluster %i --config host.toml|' >"$dir/cohort@.service"
 
 # Runs on each host. An ordinary user's services also run while the user is not logged in.
 cat >"$dir/install.sh" <<'INSTALL'
@@ -194,11 +183,16 @@ worker() {
     sed 's/[^a-z0-9]/-/g; s/^-*//' <<<"${name,,}" | cut -c-63 | sed 's/-*$//'
 }
 
+# The last host that has the token waits until the cluster answers.
+last=${*: -1}
 # Before any coordinator is restarted.
 if [ "${COHORT_IDENTITIES:-}" = on ] || [ -e "$dir/identities" ]; then
+    last=
     for host; do
         if [[ $members != *"address = $(address "$host")"* ]]; then
             cluster --config "$dir/cluster.toml" certs --output "$dir" --workers "$(worker "$host")" >/dev/null
+        else
+            last=$host
         fi
     done
     touch "$dir/identities"
@@ -211,14 +205,11 @@ for host; do
         node=${before##*node = } node=${node%%,*} services="cohort@coordinator $services"
     fi
     { config . "$node" "$name" && http "$host"; } >"$dir/host.toml"
-    # The last host waits until the cluster answers.
     wait=
-    if [ "$host" = "${*: -1}" ]; then wait=1; fi
+    if [ "$host" = "$last" ]; then wait=1; fi
     secrets=(token host.pem host.key)
     if [ -e "$dir/identities" ] && [ "$services" = cohort@worker ]; then
         secrets=(--transform 's/^worker-.*\.token$/token/; s/^worker-.*\./host./' "worker-$name".{token,pem,key})
-        # Its key cannot ask the cluster.
-        wait=
     fi
     # shellcheck disable=SC2029
     tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |

@@ -110,7 +110,10 @@ for service in "${@:3}"; do
     role=${service#cohort@}
     command=$(sed -n 's/^ExecStart=//p' cohort@.service)
     command=${command//%h/$HOME} command=${command//%i/$role}
-    if [ -e "$role.pid" ]; then kill "$(cat "$role.pid")"; fi
+    if [ -e "$role.pid" ]; then
+        kill "$(<"$role.pid")"
+        while grep -qs '^State:.[^Z]' "/proc/$(<"$role.pid")/status"; do sleep 0.1; done
+    fi
     setsid $command </dev/null &>"$role.log" &
     echo $! >"$role.pid"
 done
@@ -177,18 +180,18 @@ fn a_cluster_is_installed_over_ssh() {
     write_program(&folder.join("here/ssh"), &ssh);
 
     let store = format!("file://{}/store", folder.display());
-    let launch = |hosts: &[&str]| {
+    let launch = |hosts: &[&str], identities: &str| {
         let mut launch = common::cluster();
         launch.args(["launch", "ssh", "--apply", "--store", &store]).args(hosts);
         launch.env("PATH", path(&folder.join("here"))).env("COHORT_PORT", ports[3].to_string());
-        run(launch.current_dir(folder)).expect_code(0);
+        run(launch.env("COHORT_IDENTITIES", identities).current_dir(folder)).expect_code(0);
         common::wait_for_workers(&folder.join(".cohort/ssh/cluster.toml"), hosts.len());
     };
-    launch(&hosts[..1]);
+    launch(&hosts[..1], "");
     // More hosts join the same cluster. They get a script as their program, which is much quicker to compress.
     let program = format!("exec {} \"$@\"", env!("CARGO_BIN_EXE_cluster"));
     write_program(&folder.join("here/cluster"), &program);
-    launch(&hosts);
+    launch(&hosts, "");
     let config = folder.join(".cohort/ssh/cluster.toml");
     let args = ["run", "--ranks", "3", "--", "sh", "-c", "echo $WORLD_SIZE"];
     let ended =
@@ -196,6 +199,19 @@ fn a_cluster_is_installed_over_ssh() {
     assert_eq!(ended.stdout.matches(": 3").count(), 3, "{ended:?}");
     let status = common::ask_json(&config, &["status"]).expect_code(0).last_json();
     assert_eq!(status["coordinators"].as_array().expect("a list").len(), 1, "{status}");
+
+    // The hosts without a coordinator give up the token, and do not get it back.
+    common::ask(&config, &["user", "add", "ada", "--administrator"]).expect_code(0);
+    common::ask(&config, &["roles", "on"]).expect_code(0);
+    for identities in ["on", ""] {
+        launch(&hosts, identities);
+        let token = |host: &str| fs::read_to_string(folder.join(host).join("cohort/token")).expect("copied");
+        assert_eq!(hosts.map(|host| token(host).starts_with("worker-")), [false, true, true]);
+    }
+    common::eventually("two workers with identities", || {
+        let listed = common::ask_json(&config, &["workers"]).stdout;
+        (listed.matches("\"has_identity\":true").count() == 2).then_some(())
+    });
 }
 
 #[test]

@@ -71,6 +71,7 @@ mod notices;
 mod object_store;
 mod offered;
 mod offline;
+mod operations;
 mod ownership;
 mod package;
 mod pipelines;

@@ -14,7 +14,9 @@ use crate::common::{
 };
 
 /// Objects whose keys are data, such as the names of metrics.
-const MAPS: [&str; 13] = [
+const MAPS: [&str; 15] = [
+    "users",
+    "projects",
     "labels",
     "host_labels",
     "values",

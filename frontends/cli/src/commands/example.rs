@@ -123,6 +123,19 @@ const EXAMPLES: &[Example] = &[
         ),
         next: &[UP, "eval \"$(cluster env)\"", "python3 scripts/boto.py"],
     },
+    Example {
+        name: "operations",
+        description: "for operators: systemd units, a Helm chart, alert rules, a dashboard and a file of users and projects",
+        files: files!(
+            "launch" => "": [
+                "systemd/cohort@.service", "systemd/cohort-audit.service",
+                "helm/Chart.yaml", "helm/values.yaml", "helm/values.schema.json", "helm/templates/cluster.yaml"
+            ],
+            "monitoring" => "monitoring/": ["prometheus.yml", "alerts.yml", "dashboard.json"],
+            "team" => "": ["team.toml"]
+        ),
+        next: &[UP, "cluster team apply team.toml --dry-run"],
+    },
 ];
 
 const UP: &str = "cluster up    # unless a cluster runs already; it keeps running, so use a second terminal in this folder";

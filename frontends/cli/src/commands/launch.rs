@@ -8,6 +8,7 @@ use std::process::Command;
 use api::config::ClusterConfig;
 use api::spec::buckets::is_object;
 use regex::Regex;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::args::{Global, Launch, LaunchPlace};
@@ -19,9 +20,13 @@ use crate::processes::own_program;
 
 const SLURM: &str = include_str!("../../examples/launch/slurm.sh");
 const SSH: &str = include_str!("../../examples/launch/ssh.sh");
-const K8S: &str = include_str!("../../examples/launch/k8s.yaml");
+const K8S: &str = include_str!("../../examples/launch/helm/templates/cluster.yaml");
+const UNIT: &str = include_str!("../../examples/launch/systemd/cohort@.service");
+/// The line with which `ssh.sh` reads the unit in a checkout.
+const READS_UNIT: &str = r#"cat "$(dirname "$0")/systemd/cohort@.service""#;
 /// SHA-256 of the scripts that earlier releases wrote.
-const RELEASED: [&str; 3] = [
+const RELEASED: [&str; 4] = [
+    "d693ecec8c82fc46eab69419b7ef0b54db260fd894d5b868b9654d8ab3290855",
     "965d586d2dde52658a09bd6b6eb10c0f035b323984ba319d6ea0ccf450be04fa",
     "8f0c0f712be853e16929334d68155d4a47d80c4c6263aeab9254bd315ab4ad2d",
     "efed664dcbe78704c362be6521e20d30710f5fae3e3efa58c648d823f0154583",
@@ -43,7 +48,9 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     }
     let (name, (text, client)) = match &args.place {
         LaunchPlace::Slurm { .. } => ("slurm.sh", (SLURM.to_owned(), None)),
-        LaunchPlace::Ssh { .. } => ("ssh.sh", (SSH.to_owned(), None)),
+        LaunchPlace::Ssh { .. } => {
+("ssh.sh", (SSH.replace(READS_UNIT, &format!("cat <<'UNIT'\n{UNIT}UNIT")), None))
+}
         place @ LaunchPlace::K8s { .. } => ("k8s.yaml", manifests(place)?),
     };
     let file = args.output.clone().unwrap_or_else(|| name.into());
@@ -55,7 +62,7 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     if args.apply {
         return apply(&command);
     }
-    let document = serde_json::json!({ "file": file, "command": command });
+    let document = json!({ "file": file, "command": command });
     let text = format!("wrote {}; now run: {}", file.display(), quoted(&command)?);
     output::result(global, &document, &text);
     Ok(())
@@ -131,24 +138,38 @@ fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)>
     let client = format!("# Needs `{K8S_CLIENT}`.\n{client}");
     let read = |path: &PathBuf| {
         let text = fs::read_to_string(path).or_usage(path.display().to_string())?;
-        // A JSON string is also a valid string of YAML and TOML.
-        serde_json::to_string(text.trim_end()).or_internal("cannot write a certificate")
+        Ok::<_, CliError>(text.trim().to_owned())
     };
-    let values = [
-        ("$TOKEN", read(&token_file)?),
-        ("$CA", read(&tls.ca)?),
-        ("$CERTIFICATE", read(&tls.certificate)?),
-        ("$KEY", read(&tls.key)?),
-        ("$STORE", serde_json::json!(store).to_string()),
-        ("$IMAGE", serde_json::json!(image).to_string()),
-        ("$WORKERS", workers.to_string()),
-        ("$GPUS", gpus.to_string()),
-    ];
-    // In one pass: a value may contain the name of another one.
-    let variable = Regex::new(r"\$[A-Z]+").or_internal("cannot read the manifests")?;
-    let text = variable.replace_all(K8S, |found: &regex::Captures<'_>| {
-        let value = values.iter().find(|(name, _)| *name == &found[0]);
-        value.map_or_else(|| found[0].to_owned(), |(_, value)| value.clone())
+    let values = json!({
+        "token": read(&token_file)?, "ca": read(&tls.ca)?, "certificate": read(&tls.certificate)?, "key": read(&tls.key)?,
+        "store": store, "image": image, "workers": workers, "gpus": gpus, "storage": "10Gi",
     });
-    Ok((text.into_owned(), Some((folder.join("cluster.toml"), client))))
+    Ok((render(K8S, &values)?, Some((folder.join("cluster.toml"), client))))
+}
+
+/// Fills in the template of the chart as Helm does, so that users need no Helm. A condition holds if it is one of
+/// `values`. A test compares the results.
+fn render(template: &str, values: &Value) -> Result<String> {
+    let value = Regex::new(r"\{\{ \.Values\.(\w+)( \| trim)?( \| toJson)? \}\}");
+    let value = value.or_internal("cannot read the chart")?;
+    let (mut text, mut conditions) = (String::new(), Vec::<bool>::new());
+    for line in template.lines() {
+        match line.trim().strip_prefix("{{- ").and_then(|it| it.strip_suffix("}}")).map(str::trim) {
+            Some("else") => conditions.last_mut().into_iter().for_each(|it| *it = !*it),
+            Some("end") => conditions.truncate(conditions.len().saturating_sub(1)),
+            Some(action) => conditions.extend(action.strip_prefix("if ").map(|condition| {
+                condition.strip_prefix(".Values.").is_some_and(|name| values.get(name).is_some())
+            })),
+            None if conditions.contains(&false) => {}
+            None => {
+                // A JSON string is also a valid string of YAML and TOML.
+                text += &value.replace_all(line, |found: &regex::Captures<'_>| match &values[&found[1]] {
+                    Value::String(plain) if found.get(3).is_none() => plain.clone(),
+                    other => other.to_string(),
+                });
+                text.push('\n');
+            }
+        }
+    }
+    Ok(text)
 }

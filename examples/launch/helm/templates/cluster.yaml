@@ -1,13 +1,19 @@
 # A cluster on Kubernetes: three coordinators, and workers on any nodes. `cluster launch k8s` fills in the variables.
+{{- /* That command does not use Helm. It knows `if`, `else`, `end` and plain values, and takes the `else` of each value that it does not set. */}}
+{{- if .Values.token }}
+{{- if not (and .Values.ca .Values.certificate .Values.key) }}
+{{- fail "`token` needs `ca`, `certificate` and `key`, too" }}
+{{- end }}
 apiVersion: v1
 kind: Secret
 metadata:
   name: cohort
 stringData:
-  token: $TOKEN
-  ca.pem: $CA
-  host.pem: $CERTIFICATE
-  host.key: $KEY
+  token: {{ .Values.token | trim | toJson }}
+  ca.pem: {{ .Values.ca | trim | toJson }}
+  host.pem: {{ .Values.certificate | trim | toJson }}
+  host.key: {{ .Values.key | trim | toJson }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -28,11 +34,14 @@ data:
     [http]
     listen = "0.0.0.0:7080"
     [store]
-    uri = $STORE
+    uri = {{ .Values.store | toJson }}
     [tls]
     ca = "/etc/cohort/ca.pem"
     certificate = "/etc/cohort/host.pem"
     key = "/etc/cohort/host.key"
+    {{- if .Values.settings }}
+    {{- .Values.settings | nindent 4 }}
+    {{- end }}
 ---
 # Gives each coordinator a name, also before it is ready.
 apiVersion: v1
@@ -61,7 +70,19 @@ spec:
   template:
     metadata:
       labels: { app: cohort-coordinator }
+      {{- if .Values.settings }}
+      annotations: { cohort/settings: {{ .Values.settings | sha256sum | toJson }} }
+      {{- end }}
     spec:
+      {{- if .Values.imagePullSecrets }}
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      {{- end }}
+      {{- if .Values.serviceAccountName }}
+      serviceAccountName: {{ .Values.serviceAccountName | toJson }}
+      {{- end }}
+      {{- if .Values.coordinatorNodeSelector }}
+      nodeSelector: {{ .Values.coordinatorNodeSelector | toJson }}
+      {{- end }}
       automountServiceAccountToken: false
       # Each on another node, if there are three. Else the loss of one node could stop the cluster.
       topologySpreadConstraints:
@@ -73,7 +94,7 @@ spec:
             matchLabels: { app: cohort-coordinator }
       containers:
         - name: coordinator
-          image: $IMAGE
+          image: {{ .Values.image | toJson }}
           command: [sh, -c, "exec cluster coordinator --node $((${HOSTNAME##*-} + 1))"]
           env:
             - { name: COHORT_CONFIG, value: /etc/cohort/cluster.toml }
@@ -83,6 +104,9 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             seccompProfile: { type: RuntimeDefault }
+          {{- if .Values.coordinatorResources }}
+          resources: {{ .Values.coordinatorResources | toJson }}
+          {{- end }}
           readinessProbe:
             tcpSocket: { port: 7070 }
           volumeMounts:
@@ -98,8 +122,11 @@ spec:
     - metadata: { name: state }
       spec:
         accessModes: [ReadWriteOnce]
+        {{- if .Values.storageClass }}
+        storageClassName: {{ .Values.storageClass | toJson }}
+        {{- end }}
         resources:
-          requests: { storage: 10Gi }
+          requests: { storage: {{ .Values.storage }} }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -116,14 +143,37 @@ metadata:
   name: cohort-worker
 spec:
   serviceName: cohort
-  replicas: $WORKERS
+  replicas: {{ .Values.workers | toJson }}
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: cohort-worker }
   template:
     metadata:
       labels: { app: cohort-worker }
+      {{- if .Values.settings }}
+      annotations: { cohort/settings: {{ .Values.settings | sha256sum | toJson }} }
+      {{- end }}
     spec:
+      {{- if .Values.imagePullSecrets }}
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      {{- end }}
+      {{- if .Values.serviceAccountName }}
+      serviceAccountName: {{ .Values.serviceAccountName | toJson }}
+      {{- end }}
+      {{- if .Values.workerNodeSelector }}
+      nodeSelector: {{ .Values.workerNodeSelector | toJson }}
+      {{- end }}
+      {{- if .Values.workerTolerations }}
+      tolerations: {{ .Values.workerTolerations | toJson }}
+      {{- end }}
+      {{- if .Values.privileged }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: { app: cohort-worker }
+      {{- end }}
       # Time to save checkpoints before a pod is moved.
       terminationGracePeriodSeconds: 120
       automountServiceAccountToken: false
@@ -131,22 +181,42 @@ spec:
       shareProcessNamespace: true
       containers:
         - name: worker
-          image: $IMAGE
+          image: {{ .Values.image | toJson }}
           command: [cluster, worker]
           env:
             - { name: COHORT_CONFIG, value: /etc/cohort/cluster.toml }
+            {{- if .Values.workerIdentities }}
+            - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            {{- end }}
           envFrom:
             - secretRef: { name: cohort-store, optional: true }
+          {{- if .Values.privileged }}
+          securityContext: { privileged: true }
+          {{- else }}
           # The worker mounts /opt/ml and images, which the default profiles forbid. `privileged` would also show it the
           # GPUs of other pods. With SYS_PTRACE, each replica of an image gets its own port 8080.
           securityContext:
             capabilities: { add: [SYS_ADMIN, SYS_PTRACE] }
             appArmorProfile: { type: Unconfined }
             seccompProfile: { type: Unconfined }
+          {{- end }}
+          {{- if .Values.workerResources }}
+          resources: {{ merge (deepCopy .Values.workerResources) (dict "limits" (dict "nvidia.com/gpu" .Values.gpus)) | toJson }}
+          {{- else }}
           resources:
-            limits: { nvidia.com/gpu: $GPUS }
+            limits: { nvidia.com/gpu: {{ .Values.gpus | toJson }} }
+          {{- end }}
           volumeMounts:
+            {{- if .Values.workerIdentities }}
+            - { name: config, mountPath: /etc/cohort/cluster.toml, subPath: cluster.toml }
+            - { name: config, mountPath: /etc/cohort/ca.pem, subPath: ca.pem }
+            # Only its own files.
+            - { name: identities, mountPath: /etc/cohort/token, subPathExpr: worker-$(POD).token }
+            - { name: identities, mountPath: /etc/cohort/host.pem, subPathExpr: worker-$(POD).pem }
+            - { name: identities, mountPath: /etc/cohort/host.key, subPathExpr: worker-$(POD).key }
+            {{- else }}
             - { name: config, mountPath: /etc/cohort }
+            {{- end }}
             - { name: state, mountPath: /var/lib/cohort }
             - { name: shared-memory, mountPath: /dev/shm }
             # podman cannot keep its layers on the container's own overlay.
@@ -155,7 +225,14 @@ spec:
         - name: config
           projected:
             sources:
+              {{- if .Values.workerIdentities }}
+              - secret: { name: cohort, items: [{ key: ca.pem, path: ca.pem }] }
+              {{- else }}
               - secret: { name: cohort }
+              {{- end }}
               - configMap: { name: cohort }
+        {{- if .Values.workerIdentities }}
+        - { name: identities, secret: { secretName: {{ .Values.workerIdentities | toJson }}, defaultMode: 256 } }
+        {{- end }}
         - { name: state, emptyDir: {} }
         - { name: shared-memory, emptyDir: { medium: Memory } }

@@ -1,0 +1,36 @@
+# Required: an image with `cluster`, and the store, such as s3://bucket/cohort.
+image: ""
+store: ""
+
+# The contents of the files token, ca.pem, host.pem and host.key of `cluster certs`: use --set-file.
+# Without them, the secret `cohort` must have these four files.
+token: ""
+ca: ""
+certificate: ""
+key: ""
+
+# More tables of cluster.toml, such as [worker]. A change restarts the pods.
+settings: ""
+
+# The disk of each coordinator. Empty: the default class.
+storage: 10Gi
+storageClass: ""
+
+# The number of workers, and the GPUs of each.
+workers: 2
+gpus: 0
+
+# `cluster roles on --strict` needs privileged workers. These see all GPUs of their node, so no two get the same node.
+privileged: false
+
+# A secret with the files of `cluster certs --workers cohort-worker-0,cohort-worker-1`. The workers then do not get the token.
+workerIdentities: ""
+
+# As in the specification of a pod.
+imagePullSecrets: []
+serviceAccountName: ""
+coordinatorResources: {}
+coordinatorNodeSelector: {}
+workerResources: {}
+workerNodeSelector: {}
+workerTolerations: []
