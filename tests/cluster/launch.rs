@@ -205,7 +205,9 @@ fn a_cluster_is_installed_over_ssh() {
     common::ask(&config, &["roles", "on"]).expect_code(0);
     for identities in ["on", ""] {
         launch(&hosts, identities);
-        let token = |host: &str| fs::read_to_string(folder.join(host).join("cohort/token")).expect("copied");
+        let token = |host: &str| {
+            fs::read_to_string(folder.join(host).join("cohort/token")).expect("copied")
+        };
         assert_eq!(hosts.map(|host| token(host).starts_with("worker-")), [false, true, true]);
     }
     common::eventually("two workers with identities", || {

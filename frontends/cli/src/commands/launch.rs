@@ -49,8 +49,8 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     let (name, (text, client)) = match &args.place {
         LaunchPlace::Slurm { .. } => ("slurm.sh", (SLURM.to_owned(), None)),
         LaunchPlace::Ssh { .. } => {
-("ssh.sh", (SSH.replace(READS_UNIT, &format!("cat <<'UNIT'\n{UNIT}UNIT")), None))
-}
+            ("ssh.sh", (SSH.replace(READS_UNIT, &format!("cat <<'UNIT'\n{UNIT}UNIT")), None))
+        }
         place @ LaunchPlace::K8s { .. } => ("k8s.yaml", manifests(place)?),
     };
     let file = args.output.clone().unwrap_or_else(|| name.into());
@@ -163,9 +163,11 @@ fn render(template: &str, values: &Value) -> Result<String> {
             None if conditions.contains(&false) => {}
             None => {
                 // A JSON string is also a valid string of YAML and TOML.
-                text += &value.replace_all(line, |found: &regex::Captures<'_>| match &values[&found[1]] {
-                    Value::String(plain) if found.get(3).is_none() => plain.clone(),
-                    other => other.to_string(),
+                text += &value.replace_all(line, |found: &regex::Captures<'_>| {
+                    match &values[&found[1]] {
+                        Value::String(plain) if found.get(3).is_none() => plain.clone(),
+                        other => other.to_string(),
+                    }
                 });
                 text.push('\n');
             }
