@@ -1,3 +1,5 @@
 //! One test for each way from one project to another, or to the host, that SECURITY.md says is closed.
+mod buckets;
 mod fence;
 mod hosts;
+mod webhooks;
