@@ -93,8 +93,6 @@ pub(crate) struct Tenancy {
     paths: Vec<PathBuf>,
     credential: Credential,
     url: String,
-    /// See [`Tenant::grant`].
-    grant: String,
 }
 
 impl Tenancy {
@@ -132,17 +130,18 @@ impl Tenancy {
                 secret: given.credential.clone(),
             },
             url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
-            grant: tenant.grant,
         }
     }
 
     /// How the processes of a task reach the store: with keys of their own, if it issues them.
     pub(crate) fn store_for(tenancy: Option<&Self>, shared: &Surroundings) -> StoreSection {
         let mut store = shared.store.clone();
-        let own = tenancy.filter(|it| !it.grant.is_empty()).zip(shared.access.tunnel.as_ref());
+        let own =
+            tenancy.filter(|it| !it.tenant.grant.is_empty()).zip(shared.access.tunnel.as_ref());
         if let Some((own, tunnel)) = own {
             let (url, key) = (tunnel.url.clone(), Some(own.credential.text()));
-            let issuer = Issuer { url, key, key_file: PathBuf::new(), grant: own.grant.clone() };
+            let issuer =
+                Issuer { url, key, key_file: PathBuf::new(), grant: own.tenant.grant.clone() };
             store.s3 = store.s3.without_keys(Some(issuer));
         }
         store
