@@ -86,6 +86,7 @@ mod recover;
 mod recovery;
 mod registry;
 mod releases;
+mod renewal;
 mod replay;
 mod request_ids;
 mod retention;

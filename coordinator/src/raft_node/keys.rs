@@ -8,7 +8,7 @@ const ID: &str = "ring";
 /// What a coordinator says if its token does not open the record.
 pub(crate) const KEYS_LOCKED: &str = "the token in cluster.token_file does not open the signing keys, so users' keys and \
      stored secrets do not work: put the cluster's present token there, or after a restore that of the backup, and start \
-     the coordinator again";
+     the coordinator again; if it is lost, give them up with `cluster signing-key retire --force`";
 
 /// Replaces the record.
 pub(crate) fn store_keys(json: Vec<u8>) -> Transaction {

@@ -68,7 +68,13 @@ impl Renewal<'_> {
         }
         // A client also sends a slow request to other coordinators, so it can be here several times at once.
         let (keys, own) = loop {
-            let (stored, keys) = self.read()?;
+            // Exactly the keys in the record. Those of the coordinator follow it a moment later.
+            let stored = stored_keys(&self.peers.raft.records()).map(|it| Arc::clone(&it.json));
+            let keys = SigningKeys::of_token(self.peers.raft.keys().token());
+            let is_locked = stored.as_ref().is_some_and(|it| !keys.load(it));
+            if is_locked && (self.subject, step) != (Subject::SigningKey, Step::RetireAnyway) {
+                return Err(Status::failed_precondition(KEYS_LOCKED));
+            }
             let mut ring = keys.ring();
             let versions = self.versions(&mut ring);
             let own = versions.iter().find(|it| it.request == self.request_id).cloned();
@@ -77,6 +83,8 @@ impl Renewal<'_> {
             }
             let what = if step == Step::Renew { "renew" } else { "retire" };
             match step {
+                // Their token is lost, so the cluster begins again with the present one.
+                _ if is_locked => self.request_id.clone_into(&mut versions[0].request),
                 Step::Renew => self.renew(versions).await?,
                 _ => self.retire(&keys, versions, step == Step::RetireAnyway).await?,
             }
@@ -110,17 +118,6 @@ impl Renewal<'_> {
         });
         let token = own.filter(|_| is_new_token).map(|it| it.secret);
         Ok(Answer { all: all.collect(), token, is_half_retired })
-    }
-
-    /// The record, and exactly the keys in it. Those of the coordinator follow a moment later.
-    fn read(&self) -> Result<(Option<Arc<[u8]>>, SigningKeys), Status> {
-        let raft = &self.peers.raft;
-        let stored = stored_keys(&raft.records()).map(|it| Arc::clone(&it.json));
-        let keys = SigningKeys::of_token(raft.keys().token());
-        match stored.as_ref().is_none_or(|it| keys.load(it)) {
-            true => Ok((stored, keys)),
-            false => Err(Status::failed_precondition(KEYS_LOCKED)),
-        }
     }
 
     fn versions<'r>(&self, ring: &'r mut Ring) -> &'r mut Vec<Version> {
