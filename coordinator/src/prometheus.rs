@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use api::Spec;
 use api::records::{Phase, WorkerState, WorkerView, noun};
+use coordinator_core::Millis;
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::backup::{self, BackupSchedule, BackupStatus};
 use gateway::Exposition;
 use tokio::time::timeout;
 
@@ -39,6 +42,7 @@ impl Numbers {
             page.gauge(&format!("cohort_raft_{name}"), help).add(&[], value);
         }
         let Some(leadership) = self.leaderships.borrow().clone() else { return page };
+        add_backups(&backup::all(&self.raft.records()), &mut page);
         let (workers, all, counts) = tokio::join!(
             timeout(ANSWER_WAIT, leadership.workers(false)),
             timeout(ANSWER_WAIT, leadership.workers(true)),
@@ -84,6 +88,22 @@ fn add_lost(all: &[WorkerView], page: &mut Exposition) {
         let labels = [("worker", worker.name.as_str()), ("host", worker.host.as_str())];
         seen.add(&labels, worker.last_seen_ms.unwrap_or(0) / 1_000);
     }
+}
+
+fn add_backups(schedules: &[RecordOf<BackupSchedule>], page: &mut Exposition) {
+    let mut add = |name: &str, help: &str, value: fn(&BackupStatus) -> u64| {
+        let mut family = page.gauge(name, help);
+        for schedule in schedules {
+            family.add(&[("schedule", &schedule.id)], value(&schedule.status));
+        }
+    };
+    add("cohort_backup_failed", "1 if the last attempt has failed.", |it| it.failure.is_some().into());
+    add("cohort_backup_overdue", "1 if a backup still runs at the time of the next.", |it| {
+        it.is_overdue(Millis(api::now_ms())).into()
+    });
+    add("cohort_backup_last_success_timestamp_seconds", "The time of the newest backup.", |it| {
+        it.newest().map_or(0, |newest| newest.created_ms / 1_000)
+    });
 }
 
 fn add_workloads(counts: Vec<(&str, String, u64)>, page: &mut Exposition) {

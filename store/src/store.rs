@@ -19,7 +19,7 @@ use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt,
+    Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
     PutMode, PutOptions, PutPayload,
 };
 use tokio::sync::OnceCell;
@@ -364,6 +364,38 @@ impl Store {
         Ok(found)
     }
 
+    /// The same keys in any order, each with a text that changes when the object is replaced, if the store has one.
+    pub async fn versions(&self, prefix: &str) -> Result<Vec<(String, Option<String>)>, StoreError> {
+        let mut found = Vec::new();
+        let listed = self.visit(prefix, |object, meta| {
+            if found.len() == LIST_MAX {
+                let problem = format!("more than {LIST_MAX} objects lie below it");
+                return Err(StoreError::Key { key: prefix.to_owned(), problem });
+            }
+            let time = meta.last_modified.timestamp_millis();
+            found.push((object.key, meta.e_tag.as_ref().map(|tag| format!("{tag} {time}"))));
+            Ok(())
+        });
+        listed.await?;
+        Ok(found)
+    }
+
+    /// Calls `each` for every object below a folder, however many there are.
+    pub(crate) async fn visit(
+        &self,
+        prefix: &str,
+        mut each: impl FnMut(ObjectInfo, &ObjectMeta) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let attempt = self.attempt("list", prefix);
+        let mut stream = self.inner.list(Some(&self.path(prefix)?));
+        while let Some(meta) = stream.try_next().await.map_err(|error| attempt.failed(error))? {
+            if let Some(key) = self.key(&meta.location) {
+                each(ObjectInfo { key, bytes: meta.size }, &meta)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether there is an object below a folder.
     pub(crate) async fn list_any(&self, prefix: &str) -> Result<bool, StoreError> {
         let path = self.path(prefix)?;
@@ -399,7 +431,7 @@ impl Store {
         Box::pin(async move {
             let (mut has_kept, mut has_deleted) = (false, false);
             let (kept, deleted) = (&mut has_kept, &mut has_deleted);
-            let choose = move |meta: object_store::ObjectMeta| {
+            let choose = move |meta: ObjectMeta| {
                 let goes = self.key(&meta.location).is_some_and(|key| !stays(&key));
                 (*kept, *deleted) = (*kept || !goes, *deleted || goes);
                 ready(Ok(goes.then_some(meta.location)))

@@ -300,6 +300,8 @@ pub enum Effect {
     },
     /// Delete what a workload, or one model of it, has in the store. May be done late or twice.
     Delete {
+        /// The record that is removed.
+        owner: RecordKey,
         /// The workload.
         workload: Name,
         /// The key of the only model to be deleted; absent: checkpoints, logs and all but models.

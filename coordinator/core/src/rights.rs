@@ -25,6 +25,7 @@ pub use self::references::REFUSE;
 pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;
+use crate::kinds::backup::BackupSchedule;
 pub use crate::kinds::team::are_on;
 use crate::kinds::team::{self, Key, Places, Project, Roles, User, UserSpec};
 use crate::kinds::{self, Kind};
@@ -280,6 +281,7 @@ impl Rights {
             (Key::NAME, _) if self.user() == Some(record.owner.as_str()) => Ok(()),
             (Roles::NAME | Places::NAME, _) if reads => Ok(()),
             (KIND_EXPERIMENT, _) if reads && record.id == DEFAULT_EXPERIMENT => Ok(()),
+            (BackupSchedule::NAME, _) => self.need(Role::Administrator, ""),
             (User::NAME | Key::NAME | team::WorkerIdentity::NAME | team::Invitation::NAME, _)
             | (_, None) => self.need(Role::Administrator, ""),
             (_, Some(known)) if !reads && known.is_for_administrators() => {
@@ -351,6 +353,7 @@ impl Rights {
             (User::NAME, "id", user.clone()),
             (Key::NAME, "user", user),
             (Project::NAME, "id", own()),
+            (BackupSchedule::NAME, "id", Vec::new()),
             (team::WorkerIdentity::NAME, "id", Vec::new()),
             (team::Invitation::NAME, "id", Vec::new()),
         ];

@@ -24,7 +24,7 @@ use tonic::Status;
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::index::Index;
-use crate::leader::cost;
+use crate::leader::{cost, hub_tokens};
 use crate::leader::leadership::Leadership;
 use crate::raft_node::RaftHandle;
 use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
@@ -61,7 +61,7 @@ impl Commands {
         mut caller: Caller,
         request: pb::ExecuteRequest,
     ) -> Result<pb::ExecuteReply, Status> {
-        let command = parse(&request.command_json)?;
+        let mut command = parse(&request.command_json)?;
         let request_id = request_id(command.name(), &request.request_id)?;
         // Clients of earlier releases name only a user.
         if caller.proof == Proof::Token && caller.user.is_empty() {
@@ -76,8 +76,16 @@ impl Commands {
         }
         let rights = entrance.rights(&caller, what)?;
         // Before anything is done for it. The leader decides about changes again, with what is not committed yet.
-        if let Err(Refusal::Denied(denied)) = rights.allow_command(&records, &command) {
-            return Err(entrance.refuse(&rights.caller, what, &target(&command), denied));
+        let project = match rights.allow_command(&records, &command) {
+            Err(Refusal::Denied(denied)) => {
+                return Err(entrance.refuse(&rights.caller, what, &target(&command), denied));
+            }
+            allowed => allowed.unwrap_or_else(|_| rights.project().to_owned()),
+        };
+        if rights.are_roles_on
+            && let Some(sealed) = hub_tokens::seal(self.raft.keys(), &project, &request.command_json)?
+        {
+            command = parse(&sealed)?;
         }
         match &command {
             Command::Submit { spec: Spec::Job(job), .. } => {

@@ -6,6 +6,8 @@
 //! refers to are not deleted. If a collection fails, the job's next one makes up for it, because it looks at the
 //! whole folder again.
 
+mod deletions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,6 +27,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
+use self::deletions::Deletions;
+pub(crate) use self::deletions::note_of;
 use crate::flight::drop_old_flights;
 use crate::leader::attempts::{AttemptError, in_time, retry};
 
@@ -71,6 +75,7 @@ struct Shared {
     slots: Semaphore,
     /// For deleted workloads. A large one must not delay the deletion of old checkpoints.
     deletion_slots: Semaphore,
+    deletions: Deletions,
     /// Whether old source folders are looked for.
     collects_sources: AtomicBool,
     tasks: TaskTracker,
@@ -92,6 +97,7 @@ impl GarbageCollector {
             jobs: Mutex::default(),
             slots: Semaphore::new(COLLECTIONS_AT_ONCE),
             deletion_slots: Semaphore::new(COLLECTIONS_AT_ONCE),
+            deletions: Deletions::default(),
             collects_sources: AtomicBool::new(false),
             tasks: TaskTracker::new(),
             closing: CancellationToken::new(),
@@ -116,33 +122,6 @@ impl GarbageCollector {
             tokio::select! {
                 () = shared.over.cancelled() => lock(&shared.jobs).clear(),
                 () = shared.run(&job) => {}
-            }
-        });
-    }
-
-    /// Deletes what a workload has in the store except its models, or only the model with this key.
-    pub(crate) fn delete(&self, workload: Name, model: Option<String>) {
-        let shared = Arc::clone(&self.0);
-        self.0.tasks.spawn(async move {
-            let is_model = model.is_some();
-            let folders = match model {
-                // That would be the whole store.
-                Some(model) if model.trim_matches('/').is_empty() => return,
-                Some(model) => vec![model],
-                None => keys::owned(&workload).to_vec(),
-            };
-            // Never closed.
-            let Ok(_slot) = shared.deletion_slots.acquire().await else { return };
-            for folder in folders {
-                let what = format!("delete `{folder}` of a deleted workload");
-                let delete = || async {
-                    match is_model && shared.is_of_a_model(&folder).await? {
-                        true => Ok(()),
-                        false => delete_folder(&shared.store, &folder).await,
-                    }
-                };
-                // The reason is logged.
-                let _ = retry(&what, &shared.closing, delete).await;
             }
         });
     }

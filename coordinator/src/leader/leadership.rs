@@ -17,7 +17,7 @@ use api::spending::{Idle, Request};
 use api::{Generation, Name, Rank};
 use coordinator_core::members::Members;
 use coordinator_core::records::Archiving;
-use coordinator_core::{Input, Millis, SessionId, TaskPlace, Write};
+use coordinator_core::{Input, Millis, RecordKey, SessionId, TaskPlace, Write};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -54,6 +54,8 @@ pub(crate) enum LeaderInput {
     NameJournal { reply: oneshot::Sender<()> },
     /// Changes the records of the audit log, and adds events. The reply follows the commit of all earlier transactions.
     Audit { writes: Vec<Write>, events: Vec<Event>, reply: oneshot::Sender<()> },
+    /// Removes the notes of deletions that have ended. The reply follows the commit.
+    Forget { notes: Vec<RecordKey>, reply: oneshot::Sender<()> },
     /// The next step of a change of the coordinators. The reply follows its commit; false: another step was faster.
     Members { next: Members, reply: oneshot::Sender<bool> },
     /// Replaces the record of the signing keys. The reply follows the commit; false: it was no longer `former`.
@@ -155,6 +157,11 @@ impl Leadership {
         next: Vec<u8>,
     ) -> Result<bool, Status> {
         self.ask(|reply| LeaderInput::Keys { former, next, reply }).await
+    }
+
+    /// Returns when these notes of deletions are removed.
+    pub(crate) async fn forget(&self, notes: Vec<RecordKey>) -> Result<(), Status> {
+        self.ask(|reply| LeaderInput::Forget { notes, reply }).await
     }
 
     /// Commits other coordinators. False if they were decided before the last change.

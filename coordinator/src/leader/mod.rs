@@ -6,6 +6,7 @@ pub(crate) mod commands;
 pub(crate) mod cost;
 pub(crate) mod epoch;
 pub(crate) mod gc;
+mod hub_tokens;
 pub(crate) mod leader_loop;
 pub(crate) mod leadership;
 pub(crate) mod secrets;

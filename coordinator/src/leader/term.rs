@@ -34,7 +34,7 @@ use crate::archive::Archiver;
 use crate::audit::{Appender, Attempt, AuditLog};
 use crate::flight::FlightLogCollector;
 use crate::leader::epoch::tie;
-use crate::leader::gc::GarbageCollector;
+use crate::leader::gc::{GarbageCollector, note_of};
 use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
 use crate::leader::secrets::GangSecrets;
 use crate::leader::tasks::Tasks;
@@ -290,6 +290,11 @@ impl Term {
                 }
                 return self.reply(reply, ());
             }
+            LeaderInput::Forget { notes, reply } => {
+                let writes = notes.into_iter().map(|key| coordinator_core::Write::Delete { key });
+                self.commit(Transaction { writes: writes.collect(), ..Transaction::default() }, None)?;
+                return self.reply(reply, ());
+            }
             LeaderInput::Idle { request, reply } => {
                 let now = self.clock.now();
                 let idle = self.leader.idle(&request, now);
@@ -464,7 +469,8 @@ impl Term {
             self.log_reason(reason);
         }
         let has_written = transaction.is_some();
-        if let Some(transaction) = transaction {
+        if let Some(mut transaction) = transaction {
+            transaction.writes.extend(effects.iter().filter_map(note_of));
             self.commit(transaction, request_id)?;
         }
         if !effects.is_empty() {

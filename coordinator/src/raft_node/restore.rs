@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use coordinator_core::kinds::backup;
 use coordinator_core::members::Members;
 use coordinator_core::restored::Restored;
 use coordinator_core::{Records, cleanup};
@@ -50,6 +51,7 @@ pub(crate) fn restore(
     transaction.writes.push(origin.set());
     // They would at once delete again what the backup brings back.
     transaction.writes.extend(cleanup::switch_off(&records));
+    transaction.writes.extend(backup::stop_all(&records));
     records.apply(index, &transaction);
     let data = pack_records(&records)
         .map_err(|cause| FolderError::Unreadable { path: options.dir.clone(), cause })?;

@@ -12,6 +12,7 @@ use api::spec::buckets::Publication;
 use client::ClusterClient;
 use coordinator::task_handlers::{TaskHandlers, of_store};
 use coordinator_core::kinds::analysis::{GATHER, READ_FINDINGS};
+use coordinator_core::kinds::backup::BACK_UP;
 use coordinator_core::kinds::child::PREPARE;
 use coordinator_core::kinds::model::{COMBINE, IMPORT, IMPORT_LOGGED};
 use coordinator_core::kinds::pipeline::{CHECK_JOB, DESCRIBE};
@@ -25,6 +26,7 @@ use worker::offload::Order;
 
 /// Adds those that run in the coordinator's process.
 pub fn add_light(handlers: &mut TaskHandlers, options: &ApiOptions, client: &ClusterClient) {
+    handlers.add(&BACK_UP, &(options.clone(), client.clone()), crate::commands::backup::task::back_up);
     handlers.add(&alarm::READ, client, metrics::read);
     handlers.add(&tuning::READ_OBJECTIVE, client, objective::read);
     handlers.add(&CHECK_JOB, &(), async |(), job: JobSpec| {

@@ -60,7 +60,7 @@ pub(crate) struct Api {
     /// The cluster. Its commands carry the user who has signed the request.
     pub(crate) client: ClusterClient,
     /// Absent in a task of the leader, whose input was checked when it began.
-    pass: Option<Pass>,
+    pub(crate) pass: Option<Pass>,
     pub(crate) are_roles_on: bool,
 }
 

@@ -126,8 +126,9 @@ fn sources(container: &Value) -> [Option<&str>; 2] {
     [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| is_object(uri))]
 }
 
-async fn import(options: &ApiOptions, Import { source, key }: Import) -> Result<Imported> {
-    let Source { request, has_plain_handlers, .. } = source;
+async fn import(options: &ApiOptions, Import { source, key, hub_tokens }: Import) -> Result<Imported> {
+    let Source { mut request, has_plain_handlers, .. } = source;
+    text::open_tokens(&mut request, &hub_tokens);
     // Before they are read, so that a change meanwhile is noticed later.
     let fingerprint = fingerprint(&options.buckets, &request).await?.unwrap_or_default();
     let (name, all) = (name_of(text(&request, "ModelName"))?, containers(&request)?);

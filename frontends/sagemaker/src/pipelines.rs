@@ -13,6 +13,7 @@ use api::protocol::command::Expected;
 use api::protocol::query::{Condition, Operator, Query};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use client::{ClientError, Optional};
+use coordinator_core::hub_tokens;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_RUN, Pipeline, PipelineSpec};
 use flate2::Compression;
@@ -185,7 +186,7 @@ fn edit(
     if let Some(given) = given {
         let translated = definition::translate(&api.options.instance_types, given)?;
         let mut packed = DeflateEncoder::new(Vec::new(), Compression::fast());
-        packed.write_all(given.as_bytes())?;
+        packed.write_all(without_tokens(api, given).as_bytes())?;
         let kept = spec.request.get_or_insert_default();
         kept[PACKED] = BASE64_STANDARD.encode(packed.finish()?).into();
         kept["PipelineName"] = name.into();
@@ -201,6 +202,18 @@ fn edit(
     }
     spec.definition.parallel = parallel;
     Ok(())
+}
+
+/// The text of a definition as it is kept. While roles are on, its tokens of the hub are encrypted, as those of its steps.
+fn without_tokens(api: &Api, given: &str) -> String {
+    let mut kept = given.to_owned();
+    let Some(pass) = api.pass.as_ref().filter(|_| api.are_roles_on) else { return kept };
+    let (key, project) = (api.options.keys.current(), pass.rights().project());
+    hub_tokens::each_plain(&mut serde_json::from_str(given).unwrap_or_default(), |name, token| {
+        let digits = store::seal_alike(&key, project, name, token).unwrap_or_default();
+        kept = kept.replace(&format!("\"{token}\""), &format!("\"{}{digits}\"", hub_tokens::SEALED));
+    });
+    kept
 }
 
 /// The text of the definition that a request has or names.

@@ -106,13 +106,30 @@ impl MasterKey {
 
     /// The header of a new object, and the object's key.
     pub fn seal(&self, name: &str) -> Result<([u8; HEADER_BYTES], ObjectKey), SealError> {
+        let mut random = [0; PREFIX.end - SALT.start];
+        SystemRandom::new().fill(&mut random).map_err(|_| SealError::NoRandomness)?;
+        Ok(self.begin(name, random))
+    }
+
+    /// The same for one content only. Salt and prefix are a keyed hash of it, as in SIV, so it is encrypted alike each time.
+    pub fn seal_alike(&self, name: &str, content: &[u8]) -> ([u8; HEADER_BYTES], ObjectKey) {
+        let key = blake3::derive_key("cohort 2026-12 synthetic salts", &self.0);
+        let (mut hash, mut salt) = (blake3::Hasher::new_keyed(&key), [0; PREFIX.end - SALT.start]);
+        hash.update(blake3::hash(name.as_bytes()).as_bytes()).update(content);
+        hash.finalize_xof().fill(&mut salt);
+        self.begin(name, salt)
+    }
+
+    fn begin(
+        &self,
+        name: &str,
+        salt: [u8; PREFIX.end - SALT.start],
+    ) -> ([u8; HEADER_BYTES], ObjectKey) {
         let mut header = [0; HEADER_BYTES];
         header[..8].copy_from_slice(&MAGIC);
         header[8..16].copy_from_slice(&self.id());
-        let random = SystemRandom::new();
-        random.fill(&mut header[SALT.start..PREFIX.end]).map_err(|_| SealError::NoRandomness)?;
-        let key = self.derive(&header, name);
-        Ok((header, key))
+        header[SALT.start..PREFIX.end].copy_from_slice(&salt);
+        (header, self.derive(&header, name))
     }
 
     /// The key of an existing object, which begins with these bytes.

@@ -21,6 +21,15 @@ pub fn seal_secret(token: &Secret, name: &str, value: &Secret) -> Option<String>
     Some(api::hex([&header[..], &data].concat()))
 }
 
+/// The same for a secret of one project. Equal values give equal digits.
+pub fn seal_alike(token: &Secret, project: &str, name: &str, value: &str) -> Option<String> {
+    let data = format!("\0{project}\0{value}").into_bytes();
+    let mut data = Some(data).filter(|data| data.len() <= SEGMENT_BYTES)?;
+    let (header, key) = key(token).seal_alike(name, &data);
+    key.seal(0, true, &mut data).ok()?;
+    Some(api::hex([&header[..], &data].concat()))
+}
+
 /// Decrypts a value. `None`: it was encrypted with another token or for another name, or it is damaged.
 pub fn open_secret(token: &Secret, name: &str, sealed: &str) -> Option<Secret> {
     let bytes = from_hex(sealed)?;

@@ -71,6 +71,7 @@ kinds! {
     mod feature_group: FeatureGroup;
     mod flow: Flow;
     mod notebook: Notebook, Lifecycle;
+    mod backup: BackupSchedule;
     mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;
 }
 

@@ -148,6 +148,9 @@ pub struct Import {
     pub source: Source,
     /// The folder in the store. It belongs to this version alone, so deleting another one cannot harm it.
     pub key: String,
+    /// The leader adds the [tokens](crate::hub_tokens) of the request that it has opened, by their digits.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hub_tokens: BTreeMap<String, api::Secret>,
 }
 
 /// The input of [`IMPORT_LOGGED`].
@@ -501,7 +504,7 @@ impl Kind for Model {
             None => {
                 let uri = model.spec.about.uri.clone();
                 plan.tasks.push(match model.spec.source.clone() {
-                    Some(source) => IMPORT.task(name, &Import { source, key }),
+                    Some(source) => IMPORT.task(name, &Import { hub_tokens: BTreeMap::new(), source, key }),
                     None => IMPORT_LOGGED
                         .task(name, &ImportLogged { name: model.name.clone(), uri, key }),
                 });

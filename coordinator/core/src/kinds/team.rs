@@ -24,6 +24,7 @@ pub use self::places::{Places, PlacesSpec};
 pub use self::project::{Leftovers, Project, ProjectSpec, SET_ASIDE, project, projects};
 pub(crate) use self::project::{check_exists, is_of_earlier};
 pub use self::user::{User, UserSpec};
+use super::backup::BackupSchedule;
 use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
@@ -32,7 +33,8 @@ use crate::records::Records;
 use crate::text::quoted;
 
 /// The kinds whose records belong to no project.
-pub const SHARED: [&str; 7] = [
+pub const SHARED: [&str; 8] = [
+    BackupSchedule::NAME,
     User::NAME,
     Key::NAME,
     Project::NAME,

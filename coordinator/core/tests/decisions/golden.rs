@@ -924,7 +924,7 @@ impl Stage {
                 let ended = ended.map(|ended| format!(", {ended} has ended")).unwrap_or_default();
                 format!("collect the garbage of {job}{ended}")
             }
-            Effect::Delete { workload, model } => match model {
+            Effect::Delete { workload, model, .. } => match model {
                 Some(key) => format!("delete {key} of {workload}"),
                 None => format!("delete what {workload} has in the store"),
             },

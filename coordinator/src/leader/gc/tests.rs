@@ -419,7 +419,7 @@ async fn imported_files_stay_while_another_model_has_them() {
     let gc = GarbageCollector::new(store.clone(), move || Arc::clone(&records));
     for key in ["imported/ab", "imported/cd"] {
         store.put(&format!("{key}/model.json"), "{}".into()).await.expect("written");
-        gc.delete(job(), Some(key.into()));
+        gc.delete(RecordKey::new(KIND_MODEL, "digits:1"), job(), Some(key.into()));
     }
     gc.finish(Duration::from_secs(60)).await;
     let left = store.list("imported").await.expect("listed").into_iter().map(|object| object.key);

@@ -56,6 +56,8 @@ impl Term {
         }
         if options.is_active {
             options.gc.take_over();
+            let deletions = options.gc.clone().finish_deletions(leadership.clone());
+            tokio::spawn(leadership.over.clone().run_until_cancelled_owned(deletions));
             options.audit_log.lead(leadership.clone());
             tokio::spawn(options.archiver.clone().run(leadership.clone()));
         }

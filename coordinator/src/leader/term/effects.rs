@@ -16,6 +16,7 @@ use tracing::{debug, info};
 use super::{Term, TermEnded};
 use crate::flight::WantedStacks;
 use crate::leader::adopt::find_unrecorded;
+use crate::leader::hub_tokens;
 use crate::rpc::identity;
 
 impl Term {
@@ -42,8 +43,9 @@ impl Term {
             Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
             Effect::Diagnose { job, generation } => self.diagnose(job, generation),
             Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
-            Effect::Delete { workload, model } => self.options.gc.delete(workload, model),
-            Effect::StartTask { ticket, owner, task } => {
+            Effect::Delete { owner, workload, model } => self.options.gc.delete(owner, workload, model),
+            Effect::StartTask { ticket, owner, mut task } => {
+                hub_tokens::open_for(self.options.raft.keys(), &self.records, &owner, &mut task);
                 self.tasks.start(self.leadership.clone(), ticket, owner, task);
             }
             Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, place, &self.sessions),
@@ -69,6 +71,7 @@ impl Term {
             }
         }
         if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
+            coordinator_core::hub_tokens::add_secrets(assignment);
             let generation = assignment.generation();
             let mut secret = || self.secrets.of(&task.workload, generation);
             match assignment.as_mut() {

@@ -99,7 +99,13 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Operate a cluster",
         everyday: &[("doctor", "Find problems and what to do")],
-        others: "status workers drain undrain backup restore renew-key token signing-key check bench chaos",
+        others: "status workers drain undrain renew-key token signing-key check bench chaos",
+        example: "drain w1",
+    },
+    Group {
+        title: "Back up",
+        everyday: &[],
+        others: "backup backup-schedule restore",
         example: "backup backups/monday",
     },
 ];

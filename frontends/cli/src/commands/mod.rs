@@ -4,7 +4,7 @@ mod adapt;
 mod alarm;
 mod algorithms;
 mod audit;
-mod backup;
+pub mod backup;
 pub mod bench;
 mod capacity;
 mod certs;
@@ -352,6 +352,9 @@ pub enum Command {
     Capacity(Box<capacity::Capacity>),
     /// Copy the records and the store of a cluster to a folder, also while it runs.
     Backup(backup::Backup),
+    /// Have the cluster make encrypted, incremental backups at regular times.
+    #[command(subcommand)]
+    BackupSchedule(backup::schedule::Schedule),
     /// Make a new cluster from a backup, or check a backup.
     Restore(backup::restore::Restore),
     /// Run one coordinator, with --config; or list, add, remove or replace the coordinators of a running cluster.
@@ -516,6 +519,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Join(args) => join::join(global, &args).await,
         Command::Launch(args) => launch::launch(global, &args),
         Command::Backup(args) => backup::backup(global, &args).await,
+        Command::BackupSchedule(command) => backup::schedule::execute(global, command).await,
         Command::Restore(args) => backup::restore::restore(global, &args).await,
         Command::Coordinator(args) => match args.command {
             Some(command) => members::execute(global, command).await,

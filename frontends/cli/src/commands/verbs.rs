@@ -7,6 +7,7 @@ const VERBS: [&str; 3] = ["list", "show", "delete"];
 /// The commands whose subcommands manage records, with the kind of these.
 const NOUNS: &[(&str, &str)] = &[
     ("alarm", "alarm"),
+    ("backup-schedule", "backup-schedule"),
     ("features", "feature-group"),
     ("flow", "flow"),
     ("key", "key"),

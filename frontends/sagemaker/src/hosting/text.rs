@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use api::Secret;
 use api::ids::Name;
 use api::protocol::events::ModelFact;
 use api::spec::buckets::is_object;
+use coordinator_core::hub_tokens;
 use coordinator_core::kinds::model::Files;
 use serde_json::Value;
 use store::keys;
@@ -32,7 +34,6 @@ const OTHERWISE: &str =
 /// The names of one setting each. The first that is set counts.
 const MODEL: [&str; 3] = ["OPTION_MODEL_ID", "HF_MODEL_ID", "MODEL_ID"];
 const REVISION: [&str; 4] = ["OPTION_REVISION", "HF_MODEL_REVISION", "HF_REVISION", "REVISION"];
-const TOKEN: [&str; 3] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_API_TOKEN"];
 const QUANTIZE: [&str; 3] = ["OPTION_QUANTIZE", "HF_MODEL_QUANTIZE", "QUANTIZE"];
 const DTYPE: [&str; 2] = ["OPTION_DTYPE", "DTYPE"];
 /// Those of which some values are available.
@@ -192,6 +193,17 @@ pub(super) fn in_s3(container: &Value) -> Option<&str> {
     Some(text(&container["Environment"], name).trim()).filter(|uri| is_object(uri))
 }
 
+/// Puts the opened tokens of the hub into the containers with these images. Those of all others return in the model's record.
+pub(super) fn open_tokens(request: &mut Value, opened: &BTreeMap<String, Secret>) {
+    let open = |container: &mut Value| {
+        if Settings::of(container).is_some() {
+            hub_tokens::open_all(container, |_, digits| Some(opened.get(digits)?.reveal().into()));
+        }
+    };
+    request.get_mut("PrimaryContainer").into_iter().for_each(open);
+    request.get_mut("Containers").and_then(Value::as_array_mut).into_iter().flatten().for_each(open);
+}
+
 /// Converts the model, and copies it to the folder `key` of the store. `data`: the unpacked model data.
 pub(super) async fn import(
     options: &ApiOptions,
@@ -241,7 +253,11 @@ pub(super) async fn import(
             ))
         })?)
     } else {
-        let (revision, token) = (settings.value(&REVISION), settings.value(&TOKEN));
+        let (revision, token) = (settings.value(&REVISION), settings.value(&hub_tokens::NAMES));
+        if token.as_ref().is_some_and(|token| token.starts_with(hub_tokens::SEALED)) {
+            let text = "the token of the hub is a secret of another project or cluster: give the token itself";
+            return Err(ApiError::validation(text));
+        }
         TextSource::Hub { name: id, revision, token, cache: fetched }
     };
     let folder = match source {

@@ -119,7 +119,12 @@ impl Times {
 
     /// "2026-03-29T03:00:00+02:00".
     pub fn show(&self, time: u64) -> String {
-        let text = |time: ZonedDateTime| time.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string();
+        self.format(time, "%Y-%m-%dT%H:%M:%S%:z")
+    }
+
+    /// A time in its zone, in a format of `strftime`.
+    pub(crate) fn format(&self, time: u64, format: &str) -> String {
+        let text = |time: ZonedDateTime| time.strftime(format).to_string();
         self.local(time).map(text).unwrap_or_default()
     }
 

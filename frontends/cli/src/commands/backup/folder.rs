@@ -1,6 +1,7 @@
 //! The layout of a backup: `records`, a copy of the store in `store/`, and `backup.json` with the checksums of all of them.
 //!
 //! `backup.json` is written last, so a backup without it is incomplete. Objects are copied as they are stored, encrypted or not.
+//! A scheduled backup has the same files inside a [`store::repository`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,6 +11,7 @@ use api::{Address, ExitClass, Secret};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
+use store::repository::Snapshot;
 use store::{Store, StoreError, derive_secret};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
@@ -17,7 +19,12 @@ use tokio_stream::StreamExt;
 use crate::error::{CliError, Context, Result};
 
 pub(super) const RECORDS: &str = "records";
-const MANIFEST: &str = "backup.json";
+pub(super) const MANIFEST: &str = "backup.json";
+pub(super) const OBJECTS: &str = "store";
+/// In a scheduled backup: the member `buckets` of the manifest.
+pub(super) const BUCKETS: &str = "buckets.json";
+/// Names the keys of the store, which can be renewed meanwhile.
+pub(super) const KEYS: &str = "encryption.json";
 const FORMAT: u32 = 1;
 /// Objects that are copied or checked at the same time.
 const AT_ONCE: usize = 8;
@@ -40,6 +47,16 @@ pub(super) struct Manifest {
     pub(super) buckets: super::buckets::Details,
 }
 
+impl Manifest {
+    /// The id of its backup, and the content of [`MANIFEST`].
+    pub(super) fn pack(&self) -> Result<(String, Vec<u8>)> {
+        let content = serde_json::value::to_raw_value(self).or_internal(MANIFEST)?;
+        let sha256 = Sum::of(content.get().as_bytes()).sha256;
+        let envelope = Envelope { format: FORMAT, sha256, content };
+        Ok((envelope.id(), serde_json::to_vec(&envelope).or_internal(MANIFEST)?))
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     format: u32,
@@ -51,7 +68,7 @@ struct Envelope {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sum {
     pub(super) bytes: u64,
-    sha256: String,
+    pub(super) sha256: String,
 }
 
 impl Sum {
@@ -76,7 +93,9 @@ pub(super) struct Folder {
     /// As the user has written it.
     pub(super) name: String,
     pub(super) top: Store,
-    pub(super) objects_uri: String,
+    uri: String,
+    /// Its files, if it is a scheduled one.
+    snapshot: Option<Snapshot>,
 }
 
 impl Folder {
@@ -91,17 +110,23 @@ impl Folder {
             Some(path) => format!("file://{}", std::path::absolute(path).or_usage(name)?.display()),
             None => name.to_owned(),
         };
-        let objects_uri = format!("{}/store", uri.trim_end_matches('/'));
-        Ok(Self { name: name.to_owned(), top: open_raw(section, &uri)?, objects_uri })
+        let (name, top) = (name.to_owned(), open_raw(section, &uri)?);
+        Ok(Self { name, top, uri, snapshot: None })
     }
 
-    /// Completes the backup, and returns its id.
-    pub(super) async fn write(&self, manifest: &Manifest) -> Result<String> {
-        let content = serde_json::value::to_raw_value(manifest).or_internal(MANIFEST)?;
-        let sha256 = Sum::of(content.get().as_bytes()).sha256;
-        let envelope = Envelope { format: FORMAT, sha256, content };
-        self.top.put(MANIFEST, serde_json::to_vec(&envelope).or_internal(MANIFEST)?.into()).await?;
-        Ok(envelope.id())
+    /// One of the scheduled backups in this place.
+    pub(super) fn of_snapshot(self, snapshot: Snapshot) -> Self {
+        Self { top: snapshot.store(""), snapshot: Some(snapshot), ..self }
+    }
+
+    /// Its copy of the store, or a folder of that.
+    pub(super) fn objects(&self, section: &StoreSection, folder: &str) -> Result<Store> {
+        let folder = format!("{OBJECTS}/{folder}");
+        let folder = folder.trim_end_matches('/');
+        match &self.snapshot {
+            Some(snapshot) => Ok(snapshot.store(folder)),
+            None => open_raw(section, &format!("{}/{folder}", self.uri.trim_end_matches('/'))),
+        }
     }
 
     /// Its id and what it has.
@@ -118,7 +143,14 @@ impl Folder {
         if Sum::of(envelope.content.get().as_bytes()).sha256 != envelope.sha256 {
             return Err(self.damaged(&format!("`{MANIFEST}` has a wrong checksum")));
         }
-        Ok((envelope.id(), serde_json::from_str(envelope.content.get()).map_err(unreadable)?))
+        let mut manifest: Manifest =
+            serde_json::from_str(envelope.content.get()).map_err(unreadable)?;
+        if let Some(snapshot) = &self.snapshot {
+            let sums = snapshot.sums(OBJECTS).into_iter();
+            manifest.objects = sums.map(|(key, bytes, sha256)| (key, Sum { bytes, sha256 })).collect();
+            manifest.buckets = serde_json::from_slice(&self.get(BUCKETS).await?).map_err(unreadable)?;
+        }
+        Ok((envelope.id(), manifest))
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Vec<u8>> {

@@ -7,8 +7,7 @@ use coordinator_core::moved::{Move, files_key};
 use store::Store;
 use store::objects::Objects;
 
-use super::KEYS;
-use super::folder::{Folder, Manifest, copy_all, open_raw};
+use super::folder::{Folder, KEYS, Manifest, copy_all, open_raw};
 use crate::error::{Context, Result};
 
 /// Between a folder and a bucket, the files of the projects get other keys. Copies those that are not `present`, and returns
@@ -33,7 +32,7 @@ pub(super) async fn copy_files(
     if missing.is_empty() {
         return Ok(all);
     }
-    let from = open_raw(section, &format!("{}/{former}", folder.objects_uri))?;
+    let from = folder.objects(section, former)?;
     let to = open_raw(section, &format!("{}/{new}", moved.to))?;
     if moved.from.starts_with("file://") && manifest.objects.contains_key(KEYS) {
         decrypt(section, folder, &to, missing).await?;
@@ -55,7 +54,7 @@ async fn decrypt(
 ) -> Result<()> {
     let temporary = tempfile::tempdir().or_usage("cannot create a temporary folder")?;
     let uri = format!("file://{}", temporary.path().display());
-    let (backup, between) = (open_raw(section, &folder.objects_uri)?, open_raw(section, &uri)?);
+    let (backup, between) = (folder.objects(section, "")?, open_raw(section, &uri)?);
     copy_all(&backup, Some(&between), vec![KEYS.to_owned()]).await?;
     let files = files_key(&uri);
     let objects = Objects::of(&StoreSection { uri, ..section.clone() });

@@ -1,6 +1,7 @@
 //! `cluster restore`: makes a new cluster from a backup. It writes nothing unless the whole backup is intact.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use api::config::{ClusterConfig, CoordinatorSection};
@@ -11,11 +12,13 @@ use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator::Coordinator;
 use coordinator_core::Records;
+use coordinator_core::kinds::backup::{self, Kept};
 use coordinator_core::kinds::team::{are_on, places};
 use coordinator_core::moved::{self, Base, Move};
 use coordinator_core::restored::Restored;
 use serde_json::json;
 use store::Store;
+use store::repository::{Repository, Snapshot};
 use tokio::net::TcpStream;
 
 use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
@@ -33,8 +36,17 @@ const CONNECT_WAIT: Duration = Duration::from_secs(2);
 /// `cluster restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The folder or the address in S3 that `cluster backup` has written.
+    /// The folder or the address in S3 that `cluster backup` or a backup schedule has written.
     pub backup: String,
+    /// The file with the key of scheduled backups.
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+    /// Which of the scheduled backups [default: the newest].
+    #[arg(long, requires = "key_file")]
+    pub number: Option<u64>,
+    /// Only list the scheduled backups.
+    #[arg(long, requires = "key_file", conflicts_with_all = ["check", "number", "node", "former_store"])]
+    pub list: bool,
     /// Only check that the backup is intact.
     #[arg(long)]
     pub check: bool,
@@ -65,19 +77,25 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     }
     let (node, dir) = (config.coordinator.node, &config.cluster.dir);
     let own = dir.join(format!("raft/{node}"));
-    if !args.check && own.exists() {
+    if !args.check && !args.list && own.exists() {
         let text = format!("`{}` has the records of a cluster already", own.display());
         return Err(CliError::new(ExitClass::Conflict, text).with_hint(
             "restore to an empty folder, or stop the coordinator and move this one away",
         ));
     }
-    let folder = Folder::open(&config.store, &args.backup)?;
+    let mut folder = Folder::open(&config.store, &args.backup)?;
+    if let Some(repository) = open_repository(&folder, args).await? {
+        if args.list {
+            return list(global, &repository).await;
+        }
+        folder = folder.of_snapshot(choose(global, &repository, &config, args).await?);
+    }
     let (id, manifest) = folder.read().await?;
     let packed = folder.get(RECORDS).await?;
     folder.compare(RECORDS, Some(&Sum::of(&packed)), &manifest.records)?;
     let records = coordinator::unpack_records(&packed);
     let mut records = records.or_usage(format!("a newer release has written `{}`", args.backup))?;
-    let objects = open_raw(&config.store, &folder.objects_uri)?;
+    let objects = folder.objects(&config.store, "")?;
     copy(&folder, &manifest, &objects, None, &BTreeSet::new()).await?;
 
     let mut document = json!({
@@ -122,6 +140,12 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         eprintln!("warning: {warning}");
     }
     let ruled = coordinator_core::cleanup::rules(&records);
+    if !backup::stop_all(&records).is_empty() {
+        eprintln!(
+            "warning: the backup schedules are now stopped, so that a trial replaces no real backup: `cluster backup-schedule run` \
+             continues them"
+        );
+    }
     let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
     Coordinator::restore(&config, records, manifest.term, &origin)?;
     for project in ruled.keys() {
@@ -147,6 +171,65 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     );
     output::result(global, &document, &text);
     Ok(())
+}
+
+/// `None`: the place has one backup of `cluster backup`.
+async fn open_repository(folder: &Folder, args: &Restore) -> Result<Option<Repository>> {
+    let place = &args.backup;
+    match (Repository::is_at(&folder.top).await?, &args.key_file) {
+        (false, None) => Ok(None),
+        (true, Some(file)) => {
+            let key = store::repository::read_key(file)?;
+            Ok(Some(Repository::open(folder.top.clone(), &key).await?))
+        }
+        (true, None) => Err(CliError::usage(format!(
+            "`{place}` has scheduled backups, which are encrypted: give their key with --key-file"
+        ))),
+        (false, Some(_)) => Err(CliError::usage(format!(
+            "`{place}` has no scheduled backups: correct the place, or leave out --key-file for one of `cluster backup`"
+        ))),
+    }
+}
+
+async fn list(global: &Global, repository: &Repository) -> Result<()> {
+    let all = Vec::from_iter(repository.heads().await?.iter().map(super::task::kept));
+    let row = |it: &Kept| {
+        let time = jiff::Timestamp::from_second((it.created_ms / 1_000) as i64).unwrap_or_default();
+        let state = if it.is_whole { "whole" } else { "incomplete" };
+        vec![it.number.to_string(), time.to_string(), output::bytes(it.bytes), state.to_owned()]
+    };
+    output::list(global, &all, &["number", "time", "size", "state"], row, "no backups");
+    Ok(())
+}
+
+/// The scheduled backup that the user means.
+async fn choose(
+    global: &Global,
+    repository: &Repository,
+    config: &ClusterConfig,
+    args: &Restore,
+) -> Result<Snapshot> {
+    let numbers = repository.numbers().await?;
+    let number = args.number.or(numbers.last().copied()).filter(|it| numbers.contains(it));
+    let Some(number) = number else {
+        let which = args.number.map(|it| format!(" {it}")).unwrap_or_default();
+        let text = format!("`{}` has no backup{which}: --list shows those that it has", args.backup);
+        return Err(CliError::new(ExitClass::NotFound, text));
+    };
+    // The former cluster may make another one meanwhile.
+    if args.number.is_none() && !args.check && config.coordinator.members.len() > 1 {
+        return Err(CliError::usage(format!(
+            "all coordinators must restore the same backup: add --number {number} for the newest"
+        )));
+    }
+    let head = repository.head(number).await?;
+    if !global.json {
+        eprintln!("reading number {number}, which was made {}", output::ago(head.created_ms));
+    }
+    if !head.missing.is_empty() {
+        eprintln!("warning: it lacks {}; --number chooses another one", head.missing.join(", "));
+    }
+    Ok(repository.snapshot(&head).await?)
 }
 
 /// The place of the backup, unless the records have it already. Earlier releases did not note it, and it may be a copy.

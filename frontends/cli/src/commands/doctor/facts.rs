@@ -3,6 +3,7 @@
 use api::diagnosis::host::HostFacts;
 use api::records::WorkerView;
 use client::ClusterStatus;
+use coordinator_core::kinds::backup::BackupStatus;
 use serde::Serialize;
 
 /// All of it.
@@ -72,4 +73,8 @@ pub(super) struct Team {
     /// The number of users.
     pub(super) users: usize,
     pub(super) workers: Vec<WorkerView>,
+    /// The backup schedules: the name of each, whether it is stopped, and its status. Only administrators get them.
+    pub(super) backups: Vec<(String, bool, BackupStatus)>,
+    /// When they were read.
+    pub(super) now_ms: u64,
 }

@@ -7,6 +7,7 @@ use api::ExitClass;
 use api::diagnosis::host::{Certificate, Disk, EXPIRY_DAYS, HostFacts};
 use api::records::{WorkerState, WorkerView};
 use api::shown::{bytes, span};
+use coordinator_core::Millis;
 use serde::Serialize;
 
 use self::State::{Failed, Passed, Skipped, Warning};
@@ -38,6 +39,7 @@ pub(super) enum Check {
     Python,
     Workers,
     Buckets,
+    Backups,
 }
 
 /// How a check has ended.
@@ -106,6 +108,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         report.workers(team, &answering);
         report.tokens(team, &answering);
         report.buckets(team, &answering);
+        report.backups(team);
     }
     let mut all = report.0;
     all.sort_by_key(|one| one.check);
@@ -394,6 +397,27 @@ impl Report {
                 "it has the cluster's token, so its host can do everything, and cannot be revoked";
             let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
             self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
+        }
+    }
+
+    fn backups(&mut self, team: &Team) {
+        for (name, is_stopped, status) in &team.backups {
+            let newest = status.newest().map_or("it has no backup yet".to_owned(), |it| {
+                let age = span(Duration::from_millis(team.now_ms.saturating_sub(it.created_ms)));
+                format!("its newest backup is {age} old")
+            });
+            let again = format!("`cluster backup-schedule run {name}`");
+            let (state, detail, advice) = match &status.failure {
+                _ if *is_stopped => (Warning, "is stopped".into(), format!("{again} continues it")),
+                Some(why) => (Failed, format!("has failed: {why}"), format!("correct this, then {again}")),
+                None if status.is_overdue(Millis(team.now_ms)) => (
+                    Warning,
+                    "still makes a backup, although it is time for the next".into(),
+                    "see whether its place answers, or choose fewer times".into(),
+                ),
+                None => (Passed, "runs".into(), String::new()),
+            };
+            self.add(Check::Backups, state, "", &format!("`{name}` {detail}; {newest}"), &advice);
         }
     }
 

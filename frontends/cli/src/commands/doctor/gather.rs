@@ -8,6 +8,8 @@ use api::diagnosis::host::HostFacts;
 use api::protocol::tenant::http_url;
 use api::{Address, ExitClass};
 use client::{ClientError, ClusterClient};
+use api::records::Desired;
+use coordinator_core::kinds::backup::BackupSchedule;
 use coordinator_core::kinds::team::User;
 use store::Store;
 
@@ -111,7 +113,15 @@ async fn ask_cluster(access: &Access, facts: &mut Facts) {
 
 async fn team(client: &ClusterClient) -> Result<Team, ClientError> {
     let rights = client.whoami().await?;
+    let schedules = match client.all::<BackupSchedule>().await {
+        // A leader of an earlier release does not know the kind.
+        Err(ClientError::Invalid(_)) => Vec::new(),
+        found => found?,
+    };
+    let backups = schedules.into_iter().map(|it| (it.id, it.desired != Desired::Running, it.status));
     Ok(Team {
+        backups: backups.collect(),
+        now_ms: api::now_ms(),
         is_administrator: rights.is_administrator,
         are_roles_on: rights.are_roles_on,
         are_roles_strict: rights.are_roles_strict,

@@ -127,7 +127,8 @@ pub(super) async fn start(
         }
         folders.insert(part.key.clone(), folder.canonicalize().or_usage(format!("`{id}`"))?);
     }
-    let named = (whole.name.clone(), fact.clone());
+    let mut named = (whole.name.clone(), fact.clone());
+    coordinator_core::hub_tokens::leave_out(&mut named.1);
     let exec = host.plan(own_program()?, named, &folders, on_gpu).await?;
     let gpu = gpu(on_gpu && programs().count() < parts.len()).await?;
     Ok((ProgramServer::start(options, (fact, exec), model.store.clone(), gpu).await?, host))

@@ -55,6 +55,8 @@ fn healthy() -> Facts {
         are_roles_on: true,
         are_roles_strict: true,
         users: 2,
+        backups: Vec::new(),
+        now_ms: 0,
         workers: vec![worker("a"), worker("b")],
     };
     Facts {
