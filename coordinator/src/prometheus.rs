@@ -97,7 +97,9 @@ fn add_backups(schedules: &[RecordOf<BackupSchedule>], page: &mut Exposition) {
             family.add(&[("schedule", &schedule.id)], value(&schedule.status));
         }
     };
-    add("cohort_backup_failed", "1 if the last attempt has failed.", |it| it.failure.is_some().into());
+    add("cohort_backup_failed", "1 if the last attempt has failed.", |it| {
+        it.failure.is_some().into()
+    });
     add("cohort_backup_overdue", "1 if a backup still runs at the time of the next.", |it| {
         it.is_overdue(Millis(api::now_ms())).into()
     });

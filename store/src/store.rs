@@ -19,8 +19,8 @@ use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutMode, PutOptions, PutPayload,
+    Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt, PutMode, PutOptions, PutPayload,
 };
 use tokio::sync::OnceCell;
 
@@ -365,7 +365,10 @@ impl Store {
     }
 
     /// The same keys in any order, each with a text that changes when the object is replaced, if the store has one.
-    pub async fn versions(&self, prefix: &str) -> Result<Vec<(String, Option<String>)>, StoreError> {
+    pub async fn versions(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(String, Option<String>)>, StoreError> {
         let mut found = Vec::new();
         let listed = self.visit(prefix, |object, meta| {
             if found.len() == LIST_MAX {

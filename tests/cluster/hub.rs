@@ -184,6 +184,65 @@ fn a_model_of_the_hub_is_imported_served_and_trained_further() {
 }
 
 #[test]
+fn with_roles_a_token_of_the_hub_is_a_secret_of_its_project() {
+    let folder = &*scratch();
+    let hub = Hub::start(folder, BTreeMap::from([("gated/tiny".to_owned(), trained(folder).1)]));
+    let dir = folder.join("cluster");
+    let mut up = Running::start(&mut hub.around(command(&dir, &["--json", "up", "--port", "0"])));
+    let http = up.wait_for("up", |event| event["event"] == "up")["http"].clone();
+    let line = |words: &str| ask_json(&dir, &Vec::from_iter(words.split(' ')));
+    for words in ["project add vision", "user add ada --administrator", "roles on"] {
+        line(words).expect_code(0);
+    }
+    line("user add ann --role vision=member").expect_code(0);
+
+    // The program gets it, and so does its rerun.
+    let script = "test \"$(echo $HF_TOKEN | tr _ -)\" = hf-secret";
+    let starts = |project: &str, name: &str, token: &str| {
+        let variable = format!("HF_TOKEN={token}");
+        let options = ["--project", project, "--name", name, "--env", &variable, "--retries", "0"];
+        ask_json(&dir, &[&["run"], &options[..], &["--", "sh", "-c", script]].concat())
+    };
+    starts("vision", "reads", TOKEN).expect_code(0);
+    line("--project vision rerun reads").expect_code(0);
+    let job = line("--project vision job reads").expect_code(0).last_json();
+    let sealed = job["spec"]["environment"]["HF_TOKEN"].as_str().expect("a text");
+    assert!(sealed.starts_with("sealed:"), "{job}");
+    starts("vision", "copied", sealed).expect_code(0);
+    assert_ne!(starts("default", "stolen", sealed).code, 0);
+
+    // So does the download of a model of SageMaker's API.
+    let key = crate::common::ask(&dir, &["key", "create", "--user", "ann"]).expect_code(0).stdout;
+    let call = |operation: &str, request: Value| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:sagemaker", "-u"]);
+        curl.arg(key.trim().replacen('.', ":", 1)).arg(http.as_str().expect("a URL"));
+        curl.args(["-H", "content-type: application/x-amz-json-1.1", "-H"]);
+        curl.arg(format!("x-amz-target: SageMaker.{operation}")).args(["-d", &request.to_string()]);
+        run(&mut curl).expect_code(0).stdout
+    };
+    let image = "763104351884.dkr.ecr.us-east-1.amazonaws.com/huggingface-pytorch-tgi-inference:2";
+    let variables = json!({ "HF_MODEL_ID": "gated/tiny", "HUGGING_FACE_HUB_TOKEN": TOKEN });
+    let created = call(
+        "CreateModel",
+        json!({
+            "ModelName": "gated", "ExecutionRoleArn": "arn:aws:iam::123456789012:role/any",
+            "PrimaryContainer": { "Image": image, "Environment": variables },
+        }),
+    );
+    assert!(created.contains("ModelArn"), "{created}");
+    let status = crate::common::eventually("the import", || {
+        let model = line("--project vision get model gated").expect_code(0).last_json();
+        Some(model["status"].clone()).filter(|status| status["ended_ms"].is_number())
+    });
+    assert!(status["imported"].is_object(), "{status}");
+    let described = call("DescribeModel", json!({ "ModelName": "gated" }));
+    assert!(described.contains("sealed:") && !described.contains(TOKEN), "{described}");
+    up.stop();
+    crate::backups::assert_nowhere(&dir, TOKEN);
+}
+
+#[test]
 fn an_import_waits_as_long_as_the_hub_asks_or_says_how_long_that_is() {
     let folder = &*scratch();
     let hub = Hub::start(folder, BTreeMap::new());

@@ -5,6 +5,7 @@ mod answers;
 mod apps;
 mod archive;
 mod audit;
+mod backups;
 mod bench_collective;
 mod bench_faults;
 mod brought;

@@ -24,8 +24,8 @@ use tonic::Status;
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::index::Index;
-use crate::leader::{cost, hub_tokens};
 use crate::leader::leadership::Leadership;
+use crate::leader::{cost, hub_tokens};
 use crate::raft_node::RaftHandle;
 use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
 use crate::rpc::peers::Peers;
@@ -83,7 +83,8 @@ impl Commands {
             allowed => allowed.unwrap_or_else(|_| rights.project().to_owned()),
         };
         if rights.are_roles_on
-            && let Some(sealed) = hub_tokens::seal(self.raft.keys(), &project, &request.command_json)?
+            && let Some(sealed) =
+                hub_tokens::seal(self.raft.keys(), &project, &request.command_json)?
         {
             command = parse(&sealed)?;
         }

@@ -292,7 +292,10 @@ impl Term {
             }
             LeaderInput::Forget { notes, reply } => {
                 let writes = notes.into_iter().map(|key| coordinator_core::Write::Delete { key });
-                self.commit(Transaction { writes: writes.collect(), ..Transaction::default() }, None)?;
+                self.commit(
+                    Transaction { writes: writes.collect(), ..Transaction::default() },
+                    None,
+                )?;
                 return self.reply(reply, ());
             }
             LeaderInput::Idle { request, reply } => {

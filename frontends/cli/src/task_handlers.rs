@@ -26,7 +26,11 @@ use worker::offload::Order;
 
 /// Adds those that run in the coordinator's process.
 pub fn add_light(handlers: &mut TaskHandlers, options: &ApiOptions, client: &ClusterClient) {
-    handlers.add(&BACK_UP, &(options.clone(), client.clone()), crate::commands::backup::task::back_up);
+    handlers.add(
+        &BACK_UP,
+        &(options.clone(), client.clone()),
+        crate::commands::backup::task::back_up,
+    );
     handlers.add(&alarm::READ, client, metrics::read);
     handlers.add(&tuning::READ_OBJECTIVE, client, objective::read);
     handlers.add(&CHECK_JOB, &(), async |(), job: JobSpec| {

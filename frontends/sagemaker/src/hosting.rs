@@ -126,7 +126,10 @@ fn sources(container: &Value) -> [Option<&str>; 2] {
     [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| is_object(uri))]
 }
 
-async fn import(options: &ApiOptions, Import { source, key, hub_tokens }: Import) -> Result<Imported> {
+async fn import(
+    options: &ApiOptions,
+    Import { source, key, hub_tokens }: Import,
+) -> Result<Imported> {
     let Source { mut request, has_plain_handlers, .. } = source;
     text::open_tokens(&mut request, &hub_tokens);
     // Before they are read, so that a change meanwhile is noticed later.

@@ -211,7 +211,8 @@ fn without_tokens(api: &Api, given: &str) -> String {
     let (key, project) = (api.options.keys.current(), pass.rights().project());
     hub_tokens::each_plain(&mut serde_json::from_str(given).unwrap_or_default(), |name, token| {
         let digits = store::seal_alike(&key, project, name, token).unwrap_or_default();
-        kept = kept.replace(&format!("\"{token}\""), &format!("\"{}{digits}\"", hub_tokens::SEALED));
+        kept =
+            kept.replace(&format!("\"{token}\""), &format!("\"{}{digits}\"", hub_tokens::SEALED));
     });
     kept
 }

@@ -26,7 +26,10 @@ pub struct Snapshot {
 impl Snapshot {
     /// Those in a folder, or all if it is empty.
     pub fn store(&self, folder: &str) -> Store {
-        Store::with_inner(Arc::new(View { files: self.clone(), start: start(folder) }), "the backup")
+        Store::with_inner(
+            Arc::new(View { files: self.clone(), start: start(folder) }),
+            "the backup",
+        )
     }
 
     /// The key, the size and the SHA-256 of each one in a folder.

@@ -125,9 +125,7 @@ impl Writer {
             Err(StoreError::Settings(text.into()))
         };
         let newest = async || Ok::<_, StoreError>(repository.numbers().await?.pop());
-        if newest().await? >= Some(number)
-            || !repository.store.put_if_absent(&key, stored).await?
-        {
+        if newest().await? >= Some(number) || !repository.store.put_if_absent(&key, stored).await? {
             return raced();
         }
         // This process has stood still, and later backups may have pruned its pieces.
@@ -140,7 +138,8 @@ impl Writer {
 
     /// The entry of the predecessor, if that still holds.
     fn unchanged(&self, name: &str, version: &Option<String>) -> Option<Entry> {
-        let entry = self.former.get(name).filter(|it| version.is_some() && it.version == *version)?;
+        let entry =
+            self.former.get(name).filter(|it| version.is_some() && it.version == *version)?;
         let sizes = (0..).map(|at| PIECE_BYTES.min(entry.bytes.saturating_sub(at * PIECE_BYTES)));
         let pieces = entry.pieces.iter().zip(sizes).map(|(piece, size)| self.find(&piece.1, size));
         Some(Entry { pieces: pieces.collect::<Option<_>>()?, ..entry.clone() })
@@ -179,7 +178,8 @@ impl Writer {
             let end = bytes.min(begin + PIECE_BYTES);
             with_retries(move || from.get_range_of(key, version.clone(), begin..end, bytes))
         };
-        let mut parts = stream::iter((0..bytes).step_by(PIECE_BYTES as usize)).map(read).buffered(2);
+        let mut parts =
+            stream::iter((0..bytes).step_by(PIECE_BYTES as usize)).map(read).buffered(2);
         while let Some(part) = parts.try_next().await? {
             hash.update(&part);
             pieces.push(self.write(&part).await?);

@@ -45,7 +45,10 @@ const OCCASIONAL: [&str; 8] = [
 /// Commands that print no result, and `train`, which needs large libraries: tests/cluster/train.rs checks its fields.
 const SILENT: [&str; 4] = ["coordinator", "worker", "join", "train"];
 /// Commands that stand for another one, and so print its fields.
-const SAME: [(&str, &str); 14] = [
+const SAME: [(&str, &str); 17] = [
+    ("backup-schedule delete", "delete"),
+    ("backup-schedule list", "get"),
+    ("backup-schedule show", "get"),
     ("checkpoint list", "checkpoints"),
     ("coordinator delete", "coordinator remove"),
     ("coordinator show", "status"),
@@ -182,6 +185,10 @@ impl Fields<'_> {
     fn with_other_coordinators(&mut self) {
         self.run("coordinator list", "");
         self.run("backup", "backup --without-store");
+        fs::write(self.folder.join("backup.key"), "a".repeat(64)).expect("written");
+        self.run("backup-schedule set", "nightly --key-file backup.key --without-store");
+        self.run("backup-schedule run", "");
+        self.run("restore", "nightly --key-file backup.key --list");
         self.run("certs", "--output cluster/tls --new-authority");
         let folder = scratch();
         let hosts = crate::members::Hosts::new(&folder, 3);

@@ -164,7 +164,8 @@ impl Kind for BackupSchedule {
             return refuse("the cron expression matches no time in the future".into());
         }
         if !(place.starts_with('/') || api::spec::buckets::is_object(place)) {
-            let expected = "expected an absolute folder, or an address such as s3://backups/nightly";
+            let expected =
+                "expected an absolute folder, or an address such as s3://backups/nightly";
             return refuse(format!("found the place {}, {expected}", quoted(place)));
         }
         if keep.last == 0 || keep.last.max(keep.daily).max(keep.weekly).max(keep.monthly) > KEPT_MAX

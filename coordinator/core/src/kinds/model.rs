@@ -504,7 +504,9 @@ impl Kind for Model {
             None => {
                 let uri = model.spec.about.uri.clone();
                 plan.tasks.push(match model.spec.source.clone() {
-                    Some(source) => IMPORT.task(name, &Import { hub_tokens: BTreeMap::new(), source, key }),
+                    Some(source) => {
+                        IMPORT.task(name, &Import { hub_tokens: BTreeMap::new(), source, key })
+                    }
                     None => IMPORT_LOGGED
                         .task(name, &ImportLogged { name: model.name.clone(), uri, key }),
                 });

@@ -253,7 +253,11 @@ fn files(
         };
     };
     let Some(result) = model::IMPORT.result(view, IMPORT_TASK) else {
-        let input = Import { hub_tokens: Default::default(), source: source.clone(), key: import_key(record) };
+        let input = Import {
+            hub_tokens: Default::default(),
+            source: source.clone(),
+            key: import_key(record),
+        };
         plan.tasks.push(model::IMPORT.task(IMPORT_TASK, &input));
         return Ok(None);
     };

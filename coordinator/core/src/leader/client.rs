@@ -496,7 +496,11 @@ impl Leader {
         checkpoints.for_each(|(key, _)| draft.delete(key));
         draft.delete(workload.key());
         self.uncollected.retain(|other| other.id != workload.id);
-        draft.effect(Effect::Delete { owner: workload.key(), workload: workload.id.clone(), model: None });
+        draft.effect(Effect::Delete {
+            owner: workload.key(),
+            workload: workload.id.clone(),
+            model: None,
+        });
         draft.decided(format!("deleted `{}` with its checkpoints and logs", workload.id));
     }
 }

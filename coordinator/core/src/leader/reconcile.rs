@@ -343,7 +343,11 @@ impl Leader {
                 self.close_account(draft, &key.id);
             }
             if plan.folder.is_some() || plan.owns_folders {
-                draft.effect(Effect::Delete { owner: key.clone(), workload: record.name, model: plan.folder });
+                draft.effect(Effect::Delete {
+                    owner: key.clone(),
+                    workload: record.name,
+                    model: plan.folder,
+                });
             }
             return draft.delete(key);
         }

@@ -43,7 +43,9 @@ impl Term {
             Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
             Effect::Diagnose { job, generation } => self.diagnose(job, generation),
             Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
-            Effect::Delete { owner, workload, model } => self.options.gc.delete(owner, workload, model),
+            Effect::Delete { owner, workload, model } => {
+                self.options.gc.delete(owner, workload, model)
+            }
             Effect::StartTask { ticket, owner, mut task } => {
                 hub_tokens::open_for(self.options.raft.keys(), &self.records, &owner, &mut task);
                 self.tasks.start(self.leadership.clone(), ticket, owner, task);

@@ -201,7 +201,12 @@ pub(super) fn open_tokens(request: &mut Value, opened: &BTreeMap<String, Secret>
         }
     };
     request.get_mut("PrimaryContainer").into_iter().for_each(open);
-    request.get_mut("Containers").and_then(Value::as_array_mut).into_iter().flatten().for_each(open);
+    request
+        .get_mut("Containers")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .for_each(open);
 }
 
 /// Converts the model, and copies it to the folder `key` of the store. `data`: the unpacked model data.

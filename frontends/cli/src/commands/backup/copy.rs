@@ -97,7 +97,8 @@ impl Copy<'_> {
                 sums.map(|(key, found)| (key, found.map(sum))).collect()
             }
         };
-        self.objects.extend(copied.iter().filter_map(|(key, sum)| Some((key.clone(), sum.clone()?))));
+        self.objects
+            .extend(copied.iter().filter_map(|(key, sum)| Some((key.clone(), sum.clone()?))));
         Ok(copied)
     }
 

@@ -147,8 +147,10 @@ impl Folder {
             serde_json::from_str(envelope.content.get()).map_err(unreadable)?;
         if let Some(snapshot) = &self.snapshot {
             let sums = snapshot.sums(OBJECTS).into_iter();
-            manifest.objects = sums.map(|(key, bytes, sha256)| (key, Sum { bytes, sha256 })).collect();
-            manifest.buckets = serde_json::from_slice(&self.get(BUCKETS).await?).map_err(unreadable)?;
+            manifest.objects =
+                sums.map(|(key, bytes, sha256)| (key, Sum { bytes, sha256 })).collect();
+            manifest.buckets =
+                serde_json::from_slice(&self.get(BUCKETS).await?).map_err(unreadable)?;
         }
         Ok((envelope.id(), manifest))
     }

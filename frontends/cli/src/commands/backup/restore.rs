@@ -213,7 +213,8 @@ async fn choose(
     let number = args.number.or(numbers.last().copied()).filter(|it| numbers.contains(it));
     let Some(number) = number else {
         let which = args.number.map(|it| format!(" {it}")).unwrap_or_default();
-        let text = format!("`{}` has no backup{which}: --list shows those that it has", args.backup);
+        let text =
+            format!("`{}` has no backup{which}: --list shows those that it has", args.backup);
         return Err(CliError::new(ExitClass::NotFound, text));
     };
     // The former cluster may make another one meanwhile.

@@ -124,7 +124,9 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
         return Err(CliError::new(ExitClass::Conflict, text));
     };
     let Some(made) = status.newest().filter(|_| status.failure.is_none()) else {
-        let hint = format!("the schedule stays, and tries again; `cluster backup-schedule run {id}` does so at once");
+        let hint = format!(
+            "the schedule stays, and tries again; `cluster backup-schedule run {id}` does so at once"
+        );
         let why = status.failure.as_deref().unwrap_or_default();
         return Err(CliError::new(ExitClass::Unavailable, output::cell(why)).with_hint(hint));
     };

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use api::protocol::offload::TaskError;
 use api::ExitClass;
+use api::protocol::offload::TaskError;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::backup::{BackupSchedule, KEY_NAME, Kept, Made};
@@ -73,7 +73,8 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
         return Ok(Made { kept, written, problem: Some(problem) });
     }
     let stay = spec.keep.select(&kept, &spec.times().map_err(CliError::usage)?);
-    let gone = Vec::from_iter(kept.extract_if(.., |it| !stay.contains(&it.number)).map(|it| it.number));
+    let gone =
+        Vec::from_iter(kept.extract_if(.., |it| !stay.contains(&it.number)).map(|it| it.number));
     let problem = repository.prune(head.number, &gone).await.err().map(|error| {
         format!("backup {} was made, but older ones cannot be deleted: {error}", head.number)
     });

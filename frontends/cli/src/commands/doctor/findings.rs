@@ -409,7 +409,9 @@ impl Report {
             let again = format!("`cluster backup-schedule run {name}`");
             let (state, detail, advice) = match &status.failure {
                 _ if *is_stopped => (Warning, "is stopped".into(), format!("{again} continues it")),
-                Some(why) => (Failed, format!("has failed: {why}"), format!("correct this, then {again}")),
+                Some(why) => {
+                    (Failed, format!("has failed: {why}"), format!("correct this, then {again}"))
+                }
                 None if status.is_overdue(Millis(team.now_ms)) => (
                     Warning,
                     "still makes a backup, although it is time for the next".into(),

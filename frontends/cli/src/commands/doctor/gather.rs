@@ -6,9 +6,9 @@ use std::time::Duration;
 use api::config::{ClusterConfig, StoreSection};
 use api::diagnosis::host::HostFacts;
 use api::protocol::tenant::http_url;
+use api::records::Desired;
 use api::{Address, ExitClass};
 use client::{ClientError, ClusterClient};
-use api::records::Desired;
 use coordinator_core::kinds::backup::BackupSchedule;
 use coordinator_core::kinds::team::User;
 use store::Store;
@@ -118,7 +118,8 @@ async fn team(client: &ClusterClient) -> Result<Team, ClientError> {
         Err(ClientError::Invalid(_)) => Vec::new(),
         found => found?,
     };
-    let backups = schedules.into_iter().map(|it| (it.id, it.desired != Desired::Running, it.status));
+    let backups =
+        schedules.into_iter().map(|it| (it.id, it.desired != Desired::Running, it.status));
     Ok(Team {
         backups: backups.collect(),
         now_ms: api::now_ms(),
