@@ -1,0 +1,219 @@
+//! Built-in ranks and model servers run as the user of their project, and every task has its own processes and `/tmp`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::common::moto::{Moto, put};
+use crate::common::network::own_network;
+use crate::common::{
+    Finished, Running, ask, command, eventually, run, scratch, small_job, start,
+    undisturbed_digest, up_with_config, up_with_slots,
+};
+
+const LINE: &str = "name = \"line\"\nalgorithm = \"linear-learner\"\n[channels]\ntrain = { uri = \"train.csv\" }\n\
+                    [hyperparameters]\npredictor_type = \"regressor\"\nepochs = 1\n";
+/// Answers with its user, and with whether it sees the process that asks it.
+const HANDLER: &str = r#"
+import os
+def model_fn(folder): return os.getuid()
+def transform_fn(model, body, content_type, accept):
+    own = [it for it in os.listdir("/proc") if it.isdigit()]
+    sees = any(b"replica" in open(f"/proc/{it}/cmdline", "rb").read().split(b"\0") for it in own)
+    return f"user {model}, sees its replica: {sees}", "text/plain"
+"#;
+
+fn does(dir: &Path, line: &str) -> Finished {
+    ask(dir, &Vec::from_iter(line.split(' '))).expect_code(0)
+}
+
+/// Gives a cluster strict roles, and the projects `a` and `b`, each with a folder and a bucket.
+fn add_projects(folder: &Path, dir: &Path) {
+    does(dir, "user add ada --administrator");
+    for project in ["a", "b"] {
+        let own = folder.join(project);
+        fs::create_dir_all(&own).expect("created");
+        does(
+            dir,
+            &format!("project add {project} --folder {} --bucket of-{project}", own.display()),
+        );
+    }
+    does(dir, "roles on --strict");
+}
+
+/// Starts such a cluster with an encrypted store.
+fn encrypted(folder: &Path) -> (Running, PathBuf) {
+    fs::write(folder.join("store.key"), "5a".repeat(32)).expect("written");
+    let toml = format!("[store.encryption]\nkey_file = \"{}/store.key\"\n", folder.display());
+    let (cluster, dir) = up_with_config(folder, &toml, 4);
+    add_projects(folder, &dir);
+    (cluster, dir)
+}
+
+fn user_of(process: Pid) -> u32 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
+    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:")).expect("its users");
+    ids.split_whitespace().map(|id| id.parse().expect("a number")).min().expect("a user")
+}
+
+/// Whether a process would find a file with content at a path.
+fn sees(process: Pid, path: &Path) -> bool {
+    fs::metadata(format!("/proc/{process}/root{}", path.display())).is_ok_and(|it| it.len() > 0)
+}
+
+#[test]
+fn a_built_in_job_has_only_the_rights_of_its_project() {
+    let Some(_network) = own_network() else { return };
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let cluster = up_with_slots(&dir, 3, &[]);
+    add_projects(folder, &dir);
+    let job = small_job(&folder.join("a"), "[resources]\nranks = 2\n");
+    let (text, path) = (folder.join("a/text.txt"), job.to_str().expect("UTF-8"));
+    let submit = ["--project", "a", "submit", path, "--follow"];
+
+    fs::set_permissions(&text, Permissions::from_mode(0o600)).expect("closed");
+    let refused = ask(&dir, &[&submit[..], &["--set", "name=closed"]].concat());
+    assert!(refused.code != 0 && refused.stderr.contains("Permission denied"), "{refused:?}");
+    fs::set_permissions(&text, Permissions::from_mode(0o644)).expect("opened");
+
+    let theirs = dir.join("store/buckets/of-b/object");
+    fs::create_dir_all(theirs.with_file_name("")).expect("created");
+    fs::write(&theirs, "b").expect("written");
+    let mut following = start(&dir, &[&submit[..], &["--set", "stop.max_steps=100000"]].concat());
+    following.wait_for_checkpoint(5);
+    let ranks = cluster.ranks();
+    assert_eq!(ranks.len(), 2);
+    for (_, rank) in &ranks {
+        assert_ne!(user_of(*rank), 0);
+        assert!(sees(*rank, &text) && !sees(*rank, &dir.join("token")) && !sees(*rank, &theirs));
+        let memory = fs::read_to_string(format!("/proc/{rank}/maps")).expect("it runs");
+        assert!(memory.contains("cohort-collective"), "ranks share memory");
+    }
+    // A program of the same project has the same user, but must not get the keys of a rank.
+    let script =
+        format!("test $(id -u) = {} && ! cat /proc/{}/environ", user_of(ranks[0].1), ranks[0].1);
+    ask(&dir, &["--project", "a", "run", "sh", "-c", &script]).expect_code(0);
+    does(&dir, "--project a stop small");
+    drop(following);
+
+    // All ranks are lost, so the job continues from a checkpoint.
+    let mut following = start(&dir, &[&submit[..], &["--set", "name=again"]].concat());
+    following.wait_for_checkpoint(5);
+    for (_, rank) in cluster.ranks() {
+        let _ = kill(rank, Signal::SIGKILL);
+    }
+    let ended = following.finish().expect_code(0).last_json();
+    assert_eq!(ended["sha256"], undisturbed_digest(&job, folder, &[]).as_str());
+    let weights = fs::metadata(ended["model"].as_str().expect("a path")).expect("the weights");
+    assert_eq!(weights.uid(), 0, "the store keeps its owner");
+    cluster.stop();
+}
+
+#[test]
+fn model_servers_and_transforms_run_as_their_project() {
+    let Some(_network) = own_network() else { return };
+    let folder = &*scratch();
+    let (cluster, dir) = encrypted(folder);
+    let (own, store) = (folder.join("a"), dir.join("store"));
+    let rows = String::from_iter((0..50).map(|row| format!("{},{row}\n", 2 * row)));
+    let files = [("job.toml", LINE), ("train.csv", &rows), ("rows.csv", "1\n2\n3\n")];
+    for (name, text) in files.into_iter().chain([("many/one/inference.py", HANDLER)]) {
+        fs::create_dir_all(own.join(name).with_file_name("")).expect("created");
+        fs::write(own.join(name), text).expect("written");
+    }
+    fs::create_dir_all(store.join("buckets/of-a")).expect("created");
+    let does = |line: &str| {
+        let words = Vec::from_iter(["--project", "a"].into_iter().chain(line.split(' ')));
+        run(command(&dir, &words).current_dir(&own)).expect_code(0).stdout
+    };
+    does("submit job.toml --follow");
+    does("deploy line --async --capture 100");
+    let (_, replica) = cluster.ranks()[0];
+    let user = user_of(replica);
+    assert!(user != 0 && !sees(replica, &folder.join("store.key")));
+    let answer = does("predict line --input rows.csv --async --wait");
+    assert!(answer.contains(|it: char| it.is_ascii_digit()), "{answer}");
+    does("stop line --endpoint");
+    let captured = store.join("buckets/cohort/projects/a/capture");
+    eventually("the captured request", || store::buckets::has_files(&captured).then_some(()));
+
+    does("transform line --data rows.csv --output new/scores");
+    let scores = own.join("new/scores/rows.csv.out");
+    assert_eq!(fs::read_to_string(&scores).expect("written").lines().count(), 3);
+    assert_eq!(fs::metadata(&scores).expect("written").uid(), user);
+    does("transform line --data rows.csv --output s3://of-a/scores");
+    let sealed = fs::read(store.join("buckets/of-a/scores/rows.csv.out")).expect("written");
+    assert!(sealed.starts_with(b"COHORT"), "it is encrypted");
+
+    let expected = format!("user {user}, sees its replica: false");
+    does("deploy many/one --name one");
+    does("deploy many --many --name all");
+    for endpoint in ["one", "all --target-model one"] {
+        let answer = does(&format!("predict {endpoint} --input rows.csv"));
+        assert!(answer.to_lowercase().contains(&expected), "{answer}");
+    }
+    cluster.stop();
+}
+
+#[test]
+fn a_job_has_its_own_processes_and_temporary_folders() {
+    let Some(_network) = own_network() else { return };
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let cluster = up_with_slots(&dir, 3, &[]);
+    add_projects(folder, &dir);
+    let name = format!("left{}", folder.file_name().expect("a name").display());
+    let files = format!("/tmp/{name} /var/tmp/{name} /dev/shm/{name}");
+    let script = format!("umask 0; touch {files} && echo \"it is $$.\"; exec sleep 600");
+    ask(&dir, &["--project", "b", "run", "--name", "other", "--detach", "sh", "-c", &script])
+        .expect_code(0);
+    let other = eventually("the other job", || {
+        let log = ask(&dir, &["logs", "other"]).stdout;
+        log.split_once("it is ")?.1.split_once('.')?.0.parse::<u32>().ok()
+    });
+    assert!(files.split(' ').all(|file| !Path::new(file).exists()), "the host has none of them");
+    let script = format!("for it in {files} /proc/{other} /proc/1; do ! ls -d $it || exit 1; done");
+    ask(&dir, &["--project", "a", "run", "sh", "-c", &script]).expect_code(0);
+    // The processes of one job share theirs, but the next job of the project has others.
+    let script = format!(
+        "! ls /tmp/{name} && rm -f /dev/shm/{name} && touch /tmp/$RANK && until ls /tmp/0 /tmp/1; do sleep 0.1; done"
+    );
+    ask(&dir, &["--project", "b", "run", "--ranks", "2", "sh", "-c", &script]).expect_code(0);
+    does(&dir, "stop other");
+    cluster.stop();
+}
+
+#[test]
+fn a_built_in_job_gets_the_keys_of_the_worker_s_profile_for_s3() {
+    let Some(_network) = own_network() else { return };
+    let Some(server) = Moto::start() else { return };
+    let folder = &*scratch();
+    let job = small_job(folder, "");
+    ["store", "of-a"].iter().for_each(|bucket| server.make_bucket(bucket));
+    put(&server.address, "/of-a/text.txt", &fs::read(folder.join("text.txt")).expect("read"));
+    let [config, profile, dir] = ["cluster.toml", "profile", "cluster"].map(|it| folder.join(it));
+    let settings = format!(
+        "[default]\nendpoint_url = http://{}\naws_access_key_id = test\naws_secret_access_key = test\n",
+        server.address
+    );
+    fs::write(&profile, settings).expect("written");
+    fs::write(&config, "[store]\nuri = \"s3://store/c\"\n").expect("written");
+    let mut up = command(&dir, &["--json", "up", "--port", "0", "--slots", "2", "--config"]);
+    up.arg(&config).env("AWS_CONFIG_FILE", &profile).env("AWS_EC2_METADATA_DISABLED", "true");
+    for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL", "AWS_PROFILE"] {
+        up.env_remove(name);
+    }
+    let mut cluster = Running::start(&mut up);
+    cluster.wait_for("up", |event| event["event"] == "up");
+    add_projects(folder, &dir);
+    let set = "--set channels.train.uri=s3://of-a/text.txt --set stop.max_steps=6";
+    does(&dir, &format!("--project a submit {} --follow {set}", job.display()));
+    does(&dir, "--project a deploy small");
+    let (_, replica) = cluster.ranks()[0];
+    assert!(user_of(replica) != 0 && !sees(replica, &profile));
+    cluster.stop();
+}
