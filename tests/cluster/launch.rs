@@ -200,15 +200,6 @@ fn a_cluster_is_installed_over_ssh() {
     let status = common::ask_json(&config, &["status"]).expect_code(0).last_json();
     assert_eq!(status["coordinators"].as_array().expect("a list").len(), 1, "{status}");
 
-    // Only the coordinator's host keeps the token.
-    common::ask(&config, &["user", "add", "ada", "--administrator"]).expect_code(0);
-    common::ask(&config, &["roles", "on"]).expect_code(0);
-    launch(&hosts, "on");
-    common::eventually("two identities", || {
-        let listed = common::ask_json(&config, &["workers"]).stdout;
-        (listed.matches(r#""has_identity":true"#).count() == 2).then_some(())
-    });
-
     // The hosts without a coordinator give up the token, and do not get it back.
     common::ask(&config, &["user", "add", "ada", "--administrator"]).expect_code(0);
     common::ask(&config, &["roles", "on"]).expect_code(0);
