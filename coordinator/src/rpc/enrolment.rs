@@ -149,7 +149,7 @@ impl EnrolmentService {
         let issued = certificates.nth(self.count(invitation).await? as usize);
         let certificate = issued.as_ref().map(|it| it.hash.clone()).unwrap_or_default();
         let present = Hashes { key: request.key_hash.clone(), certificate };
-        let spec = json!(IdentitySpec { present, former: None });
+        let spec = json!(IdentitySpec { present, ..IdentitySpec::default() });
         let apply = Apply::new(WorkerIdentity::NAME, name, spec);
         self.execute(Command::Apply(Apply { expected: Expected::Absent, ..apply })).await?;
         Ok(issued)

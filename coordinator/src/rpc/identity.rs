@@ -8,6 +8,7 @@ use api::caller::{Caller, Front};
 use api::protocol::command::{Apply, Command, Expected};
 use api::protocol::connect::{REVOKED_KEY, TOKEN_KEY};
 use api::protocol::session::{TaskEvent, WorkerMessage};
+use api::protocol::tenant::Isolation;
 use api::records::Workload;
 use api::spec::Spec;
 use api::{Name, lock, pb};
@@ -98,6 +99,34 @@ impl Claim {
         let mut known = lock(&self.workloads);
         known.contains(workload)
             || (Spec::KINDS.into_iter().any(is_placed) && known.insert(workload.clone()))
+    }
+
+    /// The jobs of a worker that cannot confine can read its key. So that key stays with the first project that it names.
+    pub(crate) async fn bind(
+        &self,
+        found: RecordOf<WorkerIdentity>,
+        isolation: &Isolation,
+        leadership: &Leadership,
+    ) -> Result<(), Status> {
+        let worker = &self.worker;
+        match &found.spec.project {
+            Some(project) if isolation.project.as_ref() != Some(project) => {
+                return Err(Status::permission_denied(format!(
+                    "the key of worker `{worker}` serves only project `{project}`, whose jobs could read it: start it with \
+                     `--project {project}`, or run `cluster revoke {worker}` and join again"
+                )));
+            }
+            None if !isolation.can_confine && isolation.project.is_some() => {}
+            _ => return Ok(()),
+        }
+        let spec = json!(IdentitySpec { project: isolation.project.clone(), ..found.spec });
+        let apply = Apply::new(WorkerIdentity::NAME, worker.clone(), spec);
+        let command =
+            Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply });
+        let bound =
+            leadership.request(Caller::token("").at(Front::Cluster, None), command, store::nonce());
+        // The worker tries again.
+        bound.await.map(drop).map_err(|status| Status::unavailable(status.message().to_owned()))
     }
 
     /// A worker that has connected with its new files no longer needs the former ones.

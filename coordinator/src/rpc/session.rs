@@ -220,6 +220,10 @@ impl Reader {
             let TokenCheck { keys, workers } = &self.service.token;
             workers.admit(keys, self.session.0, self.handle.closing.clone(), &hello)?;
         }
+        if let Some(claim) = &self.handle.claim {
+            let found = claim.check(&self.service.peers.raft.records())?;
+            claim.bind(found, &hello.isolation, &self.leadership).await?;
+        }
         // The leader must not know the secret.
         hello.token = Secret::new("");
         // Heavy tasks need the token.

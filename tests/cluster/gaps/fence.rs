@@ -221,9 +221,16 @@ fn a_worker_that_is_not_root_serves_one_project_or_is_refused() {
     });
     refused.stop();
 
+    site.does(&format!("certs --output {} --workers w", site.folder.join("tls").display()));
+    let text = fs::read_to_string(&config).expect("readable");
+    let text =
+        text.replace("tls/host.", "tls/worker-w.").replace("tls/token", "tls/worker-w.token");
+    fs::write(&config, text).expect("written");
     let worker = Running::start(&mut site.line(&config, &[], "worker --name w --project vision"));
     site.runs("vision", ["sh", "-c", "true"]).expect_code(0);
     let queue = site.does("--json queue");
     assert!(queue.contains("`w` serves only project `vision`"), "{queue}");
     worker.stop();
+    let other = run(&mut site.line(&config, &[], "worker --name w --project speech"));
+    assert!(other.code != 0 && other.stderr.contains("serves only project `vision`"), "{other:?}");
 }

@@ -48,7 +48,11 @@ pub async fn issue(global: &Global, args: &Certs) -> Result<()> {
                 known.as_ref().map_or(Expected::Absent, |it| Expected::Revision(it.revision));
             // What the worker uses holds until it has the new files, also after a second renewal.
             let former = known.map(|it| it.spec.former.unwrap_or(it.spec.present));
-            let spec = IdentitySpec { present: Hashes { key: key.hash, certificate }, former };
+            let spec = IdentitySpec {
+                present: Hashes { key: key.hash, certificate },
+                former,
+                project: None,
+            };
             // First, because a running worker may read these very files.
             client
                 .apply::<WorkerIdentity>(worker.clone(), &spec, BTreeMap::new(), expected)

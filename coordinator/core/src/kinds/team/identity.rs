@@ -31,6 +31,9 @@ pub struct IdentitySpec {
     /// Those before a renewal. They hold until the worker has connected with the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<Hashes>,
+    /// The only project that it may serve, because the jobs of that one can read its key. It never changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 impl IdentitySpec {
@@ -76,10 +79,13 @@ impl Kind for WorkerIdentity {
     type Status = ();
 
     fn admit(
-        _: &mut RecordOf<Self>,
-        _: Option<&RecordOf<Self>>,
+        record: &mut RecordOf<Self>,
+        old: Option<&RecordOf<Self>>,
         view: &View<'_>,
     ) -> Result<(), Refusal> {
+        if let Some(project) = old.and_then(|old| old.spec.project.clone()) {
+            record.spec.project = Some(project);
+        }
         let text = "a worker can have its own identity only while roles are on: first run `cluster roles on --strict`";
         if are_on(view.records()) { Ok(()) } else { Err(Refusal::Conflict(text.into())) }
     }

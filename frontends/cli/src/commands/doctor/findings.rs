@@ -368,7 +368,7 @@ impl Report {
                 (_, Some(host)) if team.are_roles_strict && is_dedicated && !host.is_root => (
                     Warning,
                     "it serves one project and is not root, so the jobs of that project can read its keys and those of the store",
-                    "run the worker as root, unless you trust that project with the whole store",
+                    "run the worker as root, or give it an identity instead of the token, and no more of the store than that project may have",
                 ),
                 _ if team.are_roles_strict && is_dedicated => (Passed, limit.as_str(), ""),
                 (_, Some(host)) if team.are_roles_on && !host.is_root => (
