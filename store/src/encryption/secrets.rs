@@ -59,7 +59,7 @@ pub fn verify(token: &Secret, purpose: &str, signed: &str) -> Option<String> {
     (hash(&sign(token, purpose, &text)) == hash(signed)).then_some(text)
 }
 
-pub(super) fn from_hex(digits: &str) -> Option<Vec<u8>> {
+pub(crate) fn from_hex(digits: &str) -> Option<Vec<u8>> {
     let pairs = digits.as_bytes().chunks(2).map(|pair| str::from_utf8(pair).ok());
     pairs.map(|pair| u8::from_str_radix(pair?, 16).ok()).collect()
 }

@@ -333,6 +333,7 @@ def create_records(rows):
     VALUES.update(root=str(ROOT), folder=str(SOURCE), aws={}, mlflow={}, logged="", artifacts="")
     (SOURCE / "labels.csv").write_text("id,label\na,1\n")
     (SOURCE / "rows.csv").write_text("id,at\n1,1\n")
+    (SOURCE.parent / "backup.key").write_text("a" * 64)
     (SOURCE / "flow.toml").write_text(FLOW)
     (SOURCE / "pipeline.toml").write_text("name = 'zz-pipeline'\n[steps.a]\ncallback = '?'")
     for row in rows:

@@ -24,7 +24,6 @@ pub use self::places::{Places, PlacesSpec};
 pub use self::project::{Leftovers, Project, ProjectSpec, SET_ASIDE, project, projects};
 pub(crate) use self::project::{check_exists, is_of_earlier};
 pub use self::user::{User, UserSpec};
-use super::backup::BackupSchedule;
 use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
@@ -34,7 +33,7 @@ use crate::text::quoted;
 
 /// The kinds whose records belong to no project.
 pub const SHARED: [&str; 8] = [
-    BackupSchedule::NAME,
+    "backup-schedule",
     User::NAME,
     Key::NAME,
     Project::NAME,
