@@ -224,6 +224,20 @@ impl ClusterConfig {
         self.coordinator.members.iter().find(own).map(|m| &m.address)
     }
 
+    /// The files and folders of this host that no project may see, as absolute paths.
+    pub fn secret_paths(&self) -> Vec<PathBuf> {
+        let (cluster, store) = (&self.cluster, &self.store);
+        // `cluster certs` leaves it there.
+        let authority = self.tls.ca.parent().map(|folder| folder.join("ca.key"));
+        let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
+        let all = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
+        let all = all.into_iter().chain(&authority).chain(&of_google);
+        let all = all.chain([&store.gcs.credentials_file]);
+        // An empty path is an error.
+        let all = all.filter_map(|path| std::path::absolute(path).ok());
+        all.filter(|path| path.parent().is_some()).collect()
+    }
+
     /// The URI of the store, or its default.
     pub fn store_uri(&self) -> String {
         if !self.store.uri.is_empty() {

@@ -1,7 +1,9 @@
 //! The specification of a workload of any kind.
 
+pub mod address;
 pub mod command;
 pub mod model;
+pub mod prefix;
 pub mod serving;
 pub mod transform;
 

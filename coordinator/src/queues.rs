@@ -256,7 +256,11 @@ impl Leader for Term {
         let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body, rules };
         let task = DELIVER.task("", &delivery);
         Box::pin(async move {
-            self.handlers.run(task.work, task.input).await.map(drop).map_err(|error| error.message)
+            self.handlers
+                .run(task.work, task.input, None)
+                .await
+                .map(drop)
+                .map_err(|error| error.message)
         })
     }
 }

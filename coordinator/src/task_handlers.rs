@@ -7,10 +7,12 @@ pub mod webhook;
 pub mod window;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use api::config::{ClusterConfig, StoreSection};
 use api::protocol::offload::{Offload, Outcome, TaskError};
+use api::protocol::tenant::{Reach, Tenant};
 use api::units::ByteSize;
 use coordinator_core::kinds::task::TaskType;
 use coordinator_core::kinds::team::SET_ASIDE;
@@ -19,6 +21,7 @@ use coordinator_core::kinds::trigger::{DELIVER, LOOK};
 use coordinator_core::kinds::tuning::{PROPOSE, Question};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use serde_json::Value;
+use store::confined::Confinement;
 use store::{SigningKeys, StoreError};
 
 type Handler =
@@ -32,6 +35,10 @@ pub struct TaskHandlers {
     all: BTreeMap<&'static str, Handler>,
     /// Absent: it has no heavy tasks run.
     pub(crate) heavy: Option<Heavy>,
+    /// The address of the store.
+    pub(crate) store: String,
+    /// The paths of the cluster on this host.
+    secrets: Vec<PathBuf>,
 }
 
 /// How a coordinator has heavy tasks run.
@@ -39,7 +46,6 @@ pub struct TaskHandlers {
 pub(crate) struct Heavy {
     pub(crate) spawn: Spawn,
     pub(crate) memory: ByteSize,
-    pub(crate) store: String,
     /// Only programs on its host reach its HTTP port.
     pub(crate) is_http_local: bool,
 }
@@ -51,10 +57,12 @@ impl TaskHandlers {
         let heavy = Heavy {
             spawn,
             memory: config.coordinator.task_memory,
-            store: store.uri.clone(),
             is_http_local: config.http.listen.ip().is_loopback(),
         };
-        let mut handlers = Self { heavy: Some(heavy), ..Self::default() };
+        let mut secrets = config.secret_paths();
+        secrets.extend(store.uri.strip_prefix("file://").map(PathBuf::from));
+        let mut handlers =
+            Self { heavy: Some(heavy), store: store.uri.clone(), secrets, ..Self::default() };
         pipeline::add(&mut handlers, &store, keys);
         handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
             Ok(sampler::propose(&search, count as usize))
@@ -93,11 +101,21 @@ impl TaskHandlers {
         self.all.insert(work.work, untyped);
     }
 
-    /// Runs a task in this process, on a thread of its own.
-    pub async fn run(&self, work: &str, input: Value) -> Result<Value, TaskError> {
+    /// What the tasks of a project may use on this host. It blocks.
+    pub(crate) fn reach(&self, tenant: &Tenant) -> Reach {
+        store::reach::of(tenant, &self.store, &self.secrets)
+    }
+
+    /// Runs a task in this process, on a thread of its own. `confinement`: absent while roles are off.
+    pub async fn run(
+        &self,
+        work: &str,
+        input: Value,
+        confinement: Option<Confinement>,
+    ) -> Result<Value, TaskError> {
         let unknown = || TaskError::lasting(format!("this coordinator cannot {work}"));
         let handler = self.all.get(work).cloned().ok_or_else(unknown)?;
-        store::off_runtime(move || handler(input)).await
+        store::off_runtime_in(confinement.map(Arc::new), move || handler(input)).await
     }
 }
 

@@ -95,6 +95,9 @@ pub enum StoreError {
     /// An address in a bucket cannot be used as a user wants it.
     #[error("{0}")]
     Address(String),
+    /// What a task of the leader is to use belongs to another project, or to none.
+    #[error("{0}")]
+    Foreign(String),
     /// A key with characters that stores do not accept.
     #[error("`{key}` is not a valid key: {problem}")]
     Key {

@@ -127,6 +127,14 @@ pub fn source(week: u64) -> String {
     format!("{SOURCES}/{week}")
 }
 
+/// The folder with the content of their files. `prefix`: that of a project, or empty.
+pub fn source_content(week: u64, prefix: &str) -> String {
+    match prefix {
+        "" => format!("{}/content", source(week)),
+        _ => format!("{}/{prefix}/content", source(week)),
+    }
+}
+
 /// The week of an object below [`SOURCES`].
 pub fn parse_source(key: &str) -> Option<u64> {
     key.strip_prefix(SOURCES)?.strip_prefix('/')?.split_once('/')?.0.parse().ok()

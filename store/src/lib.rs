@@ -11,6 +11,7 @@ pub mod buckets;
 mod channels;
 mod cloud;
 mod command;
+pub mod confined;
 mod direct;
 mod elsewhere;
 mod encryption;
@@ -35,7 +36,7 @@ pub mod unnamed;
 pub mod upload;
 
 pub use api::spec::buckets::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
-pub use blocking::off_runtime;
+pub use blocking::{off_runtime, off_runtime_in};
 pub use buckets::Buckets;
 pub use channels::bucket::{Bucket, Listed, Listing, Object};
 pub use channels::copies::keep_open;

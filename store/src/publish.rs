@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use crate::SAVED_OUTPUT;
 use crate::archive::{pack, unpack};
 use crate::buckets::{Buckets, conflict, has_files, make_room, path_of, split};
+use crate::confined::{self, Sandbox};
 use crate::encryption::bucket_files::seal_for;
 use crate::error::StoreError;
 use crate::keys;
@@ -185,12 +186,17 @@ impl Publisher {
     }
 
     async fn move_archive(&self, archive: &Path, uri: &str) -> Result<(), StoreError> {
-        match self.open(uri)? {
-            Target::Folder(to) if has_files(&to) => Err(conflict(uri)),
-            Target::Folder(to) => {
+        match self.locate(uri)? {
+            Target::Folder(to, _) => {
+                let failed = |error| StoreError::host(&to, &error);
+                let sandbox = self.sandbox(to.parent().unwrap_or(&to))?;
+                if sandbox.call(|| Ok(has_files(&to))).map_err(failed)? {
+                    return Err(conflict(uri));
+                }
                 self.check().await?;
-                let moved = make_room(&to).and_then(|()| move_file(archive, &to));
-                moved.map_err(|error| StoreError::host(&to, &error))
+                sandbox
+                    .call(|| make_room(&to).and_then(|()| move_file(archive, &to)))
+                    .map_err(failed)
             }
             Target::Server(bucket, key) => {
                 copy_file_if(&bucket, &key, archive, &|_| (), || self.check()).await
@@ -223,12 +229,14 @@ impl Publisher {
         let target = self.open(uri)?;
         let (files, replaced) = (staged.path().join("files"), staged.path().join("replaced"));
         let write = async |path: &String| match &target {
-            Target::Folder(root) if root.is_file() => Err(conflict(uri)),
-            Target::Folder(root) => {
+            Target::Folder(root, _) if root.is_file() => Err(conflict(uri)),
+            Target::Folder(root, sandbox) => {
                 self.check().await?;
                 let to = root.join(path);
-                let cleared = clear_way(root, path, &replaced).and_then(|()| make_room(&to));
-                let moved = cleared.and_then(|()| move_file(&files.join(path), &to));
+                let moved = sandbox.call(|| {
+                    clear_way(root, path, &replaced).and_then(|()| make_room(&to))?;
+                    move_file(&files.join(path), &to)
+                });
                 moved.map_err(|error| StoreError::host(&to, &error))
             }
             Target::Server(bucket, key) => {
@@ -269,16 +277,18 @@ impl Publisher {
                     bucket.delete_all(batch.to_vec()).await?;
                 }
             }
-            Target::Folder(root) => {
+            Target::Folder(root, sandbox) => {
                 for (path, is_file) in paths {
                     self.check().await?;
                     let (path, deleted) = (root.join(path), self.own.path().join("deleted"));
-                    if !is_file {
+                    confined::check_path(path.parent().unwrap_or(root))?;
+                    let delete = || match is_file {
+                        true if path.is_file() => remove(&path, &deleted),
+                        true => Ok(()),
                         // It stays if others have written to it.
-                        let _ = fs::remove_dir(path);
-                    } else if path.is_file() {
-                        remove(&path, &deleted).map_err(|error| StoreError::host(&path, &error))?;
-                    }
+                        false => fs::remove_dir(&path).or(Ok(())),
+                    };
+                    sandbox.call(delete).map_err(|error| StoreError::host(&path, &error))?;
                 }
             }
         }
@@ -298,15 +308,35 @@ impl Publisher {
         Ok(staged)
     }
 
+    fn sandbox(&self, folder: &Path) -> Result<Sandbox, StoreError> {
+        Sandbox::writing(folder, Some(self.own.path()))
+    }
+
+    /// The place for the files below an address.
     fn open(&self, uri: &str) -> Result<Target, StoreError> {
+        Ok(match self.locate(uri)? {
+            Target::Folder(root, ()) => {
+                confined::check_path(&root)?;
+                // No folder can be created in the place of a file.
+                let sandbox = match root.is_file() {
+                    true => Sandbox::listing(&root)?,
+                    false => self.sandbox(&root)?,
+                };
+                Target::Folder(root, sandbox)
+            }
+            Target::Server(bucket, key) => Target::Server(bucket, key),
+        })
+    }
+
+    fn locate(&self, uri: &str) -> Result<Target<()>, StoreError> {
         if let Some(folder) = uri.strip_prefix("file://") {
-            return Ok(Target::Folder(folder.into()));
+            return Ok(Target::Folder(folder.into(), ()));
         }
         let gone = || StoreError::Address(format!("{uri}: the bucket is gone"));
         match Buckets::at(&self.section, uri) {
             Buckets::Folder(all) => match path_of(&all, uri).ok_or_else(gone)? {
                 to if to.ancestors().skip(1).any(Path::is_file) => Err(conflict(uri)),
-                to => Ok(Target::Folder(to)),
+                to => Ok(Target::Folder(to, ())),
             },
             Buckets::Server(section) => {
                 let (name, key) = split(uri).ok_or_else(gone)?;
@@ -316,9 +346,9 @@ impl Publisher {
     }
 }
 
-/// An address in a bucket.
-enum Target {
-    Folder(PathBuf),
+/// Where an address is. The files of a folder are changed only in its sandbox.
+enum Target<Within = Sandbox> {
+    Folder(PathBuf, Within),
     Server(Store, String),
 }
 

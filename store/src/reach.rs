@@ -10,8 +10,10 @@ use api::protocol::events::ModelFact;
 use api::protocol::session::Assignment;
 use api::protocol::tenant::{Reach, Tenant};
 use api::records::DEFAULT_PROJECT;
+use api::spec::address::Address;
 use api::spec::buckets::{bucket_uri, is_object};
 
+use crate::confined;
 use crate::encryption::keyring::MARK;
 use crate::error::StoreError;
 use crate::keys;
@@ -107,13 +109,14 @@ pub fn limit(reach: Reach) {
     OF_PROCESS.get_or_init(|| reach);
 }
 
-/// Whether this process works for a project.
+/// Whether this process, or this task of the leader, works for a project.
 pub fn is_limited() -> bool {
-    OF_PROCESS.get().is_some()
+    OF_PROCESS.get().is_some() || confined::is_confined()
 }
 
 /// Refuses an address in a manifest, if this process works for another project than that of the address.
 pub(crate) fn check_named(uri: &str) -> Result<(), StoreError> {
+    confined::check(&Address::Read(uri.to_owned()))?;
     OF_PROCESS.get().map_or(Ok(()), |reach| check(reach, uri))
 }
 

@@ -64,6 +64,8 @@ pub struct Store {
     pub(crate) key_checked: Arc<OnceCell<()>>,
     /// What S3 keeps with the objects that are written.
     attributes: Attributes,
+    /// See [`Store::for_project`].
+    pub(crate) project_prefix: String,
 }
 
 impl fmt::Debug for Store {
@@ -133,8 +135,14 @@ impl Store {
         place: Arc<Place>,
         patience: Duration,
     ) -> Self {
-        let (keys, key_checked, attributes) = Default::default();
-        Self { inner, prefix, place, patience, keys, key_checked, attributes }
+        let (keys, key_checked, attributes, project_prefix) = Default::default();
+        Self { inner, prefix, place, patience, keys, key_checked, attributes, project_prefix }
+    }
+
+    /// The same store, whose new source folders and imported models get the [prefix](api::spec::prefix) of a project.
+    #[must_use]
+    pub fn for_project(self, prefix: &str) -> Self {
+        Self { project_prefix: prefix.to_owned(), ..self }
     }
 
     /// The same store, for objects that need not survive a crash: a folder does not wait for the disk.

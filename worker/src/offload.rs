@@ -210,6 +210,7 @@ mod tests {
                 store: store.into(),
                 user,
                 environment: Default::default(),
+                reach: None,
             };
             let outcome = host.clone().run(task).await;
             let is_expected =

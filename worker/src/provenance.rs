@@ -49,6 +49,8 @@ pub(crate) struct Inquiry {
     prepared: Option<PathBuf>,
     /// Whether no other process depends on this one.
     is_alone: bool,
+    /// That of its project, for the copy of its code.
+    prefix: String,
 }
 
 #[derive(Debug)]
@@ -82,6 +84,7 @@ impl Inquiry {
         folder: Option<&Path>,
         prepared: PathBuf,
         is_alone: bool,
+        project: Option<&str>,
     ) -> Self {
         let in_place =
             |folder: &Path| Source::InPlace(folder.to_owned(), code::named(spec, folder));
@@ -91,6 +94,7 @@ impl Inquiry {
             source: spec.source.clone().map(Source::Sent).or_else(|| folder.map(in_place)),
             prepared: Some(prepared),
             is_alone,
+            prefix: project.map(api::spec::prefix::of_project).unwrap_or_default(),
         }
     }
 
@@ -120,7 +124,7 @@ impl Inquiry {
         gives_up: CancellationToken,
         report: impl Fn(RankReport),
     ) {
-        let Self { channels, selections, source, prepared, .. } = self;
+        let Self { channels, selections, source, prepared, prefix, .. } = self;
         let (store, parts) = (shared.folders.store(), FuturesUnordered::new());
         let version = Provenance { version: Some(shared.version.clone()), ..Provenance::default() };
         parts.push(async { Part::Other(version) }.boxed());
@@ -132,7 +136,8 @@ impl Inquiry {
             let data = digest.map(move |it| Dataset::of_channel(&name, &uri, it.and_then(known)));
             parts.push(data.map(Part::Data).boxed());
         }
-        let source = source.map(|it| of_source(store.clone(), it, shared.folders.root()).boxed());
+        let own = store.clone().for_project(&prefix);
+        let source = source.map(|it| of_source(own, it, shared.folders.root()).boxed());
         let prepared = prepared.map(|file| of_program(acting.store(store), file, has_ended));
         let prepared = prepared.map(|found| async move { acting.run(found).await }.boxed());
         for other in source.into_iter().chain(prepared) {

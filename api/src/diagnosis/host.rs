@@ -26,6 +26,8 @@ pub struct HostFacts {
     pub version: String,
     /// Whether the process runs as root.
     pub is_root: bool,
+    /// Whether it is a coordinator whose kernel cannot confine the leader's tasks.
+    pub lacks_landlock: bool,
     /// Which projects that worker can serve with `--strict`.
     pub isolation: crate::protocol::tenant::Isolation,
     /// How far its clock is ahead of that of the receiver, which fills this in.

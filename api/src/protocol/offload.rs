@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::protocol::tenant::Reach;
 use crate::units::ByteSize;
 
 /// One attempt at a heavy task.
@@ -22,6 +23,9 @@ pub struct Offload {
     pub user: Option<u32>,
     /// Variables of the leader that its process gets.
     pub environment: BTreeMap<String, String>,
+    /// The paths that it may use, while roles are on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Reach>,
 }
 
 /// How an attempt at a task has ended.

@@ -66,6 +66,7 @@ pub struct CommandSpec {
     pub experiment: Option<String>,
     /// The program and its arguments. With an image, they follow its entrypoint, and if there are none, its default
     /// command runs.
+    #[serde(serialize_with = "super::address::for_program")]
     pub argv: Vec<String>,
     /// Number of processes.
     pub ranks: Ranks,
@@ -84,6 +85,7 @@ pub struct CommandSpec {
     pub limits: BTreeMap<Limit, Span>,
     /// The folder in which it was submitted. Without `source` it runs there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "super::address::subfolder")]
     pub folder: Option<PathBuf>,
     /// How it is kept from the other runs in that folder; absent: they all write to it directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,6 +98,7 @@ pub struct CommandSpec {
     pub checkpoints: Option<SourceId>,
     /// The addresses of its data, as in the channels of a job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(serialize_with = "super::address::read")]
     pub channels: BTreeMap<String, String>,
     /// The channels whose addresses select objects by another rule than those of a job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -175,6 +178,7 @@ pub struct CommandSpec {
     pub network_isolation: bool,
     /// What its client knows about its source.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
+    #[serde(serialize_with = "super::address::origin")]
     pub origin: Origin,
 }
 

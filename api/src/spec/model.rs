@@ -18,6 +18,7 @@ pub const TARGET_CONTAINER: &str = "x-amzn-sagemaker-target-container-hostname";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ModelFact {
     /// Key of its folder in the store, with `model.safetensors` and `model.json`.
+    #[serde(serialize_with = "super::address::model")]
     pub key: String,
     /// SHA-256 hash of `model.safetensors`, in hexadecimal digits.
     pub sha256: String,
@@ -37,6 +38,7 @@ pub struct ModelFact {
     /// If it stands for many models, of which each request names one: their folder, as `s3://BUCKET/PREFIX` or
     /// `file:///PATH`. Its own files are the code and the requirements that they share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "super::address::read")]
     pub many: Option<String>,
     /// Its containers, if it has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -38,6 +38,7 @@ pub struct Serving {
     pub model_disk: Option<ByteSize>,
     /// The feature groups in which the gateway looks up each row of a request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(serialize_with = "super::address::feature_group")]
     pub features: Vec<String>,
     /// The hosts on which its replicas may run.
     #[serde(skip_serializing_if = "Hosts::is_any")]
@@ -99,8 +100,10 @@ pub struct Demand {
 #[serde(default, deny_unknown_fields)]
 pub struct Asynchronous {
     /// The folder of the outputs, as `s3://BUCKET/PREFIX`; empty: the store's place for this endpoint.
+    #[serde(serialize_with = "super::address::written")]
     pub output: String,
     /// The folder of the failures; absent: that of the outputs.
+    #[serde(serialize_with = "super::address::written")]
     pub failures: Option<String>,
     /// Most requests that a replica has at the same time.
     pub concurrency: u32,
@@ -137,8 +140,10 @@ impl Default for Asynchronous {
 #[serde(default, deny_unknown_fields)]
 pub struct Topics {
     /// For requests with an output.
+    #[serde(serialize_with = "super::address::topic")]
     pub success: Option<String>,
     /// For those that have failed.
+    #[serde(serialize_with = "super::address::topic")]
     pub error: Option<String>,
     /// Whether a notification has the output, if that is small.
     pub with_output: bool,
@@ -151,8 +156,10 @@ pub struct Topics {
 #[serde(default, deny_unknown_fields)]
 pub struct Capture {
     /// The folder of all endpoints, as `s3://BUCKET/PREFIX`.
+    #[serde(serialize_with = "super::address::written")]
     pub uri: String,
     /// The folder of the variant in it, `ENDPOINT/VARIANT`. The leader fills it in.
+    #[serde(serialize_with = "super::address::subfolder")]
     pub folder: String,
     /// The share of the requests.
     pub percent: u32,

@@ -22,11 +22,13 @@ pub const CONCURRENCY_MAX: u32 = 256;
 #[serde(default, deny_unknown_fields)]
 pub struct Batch {
     /// A file or a folder: `file:///…` or `s3://…`.
+    #[serde(serialize_with = "super::address::read")]
     pub data: String,
     /// How that address selects objects; absent: the object or folder with exactly that name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<Rule>,
     /// The folder that gets `NAME.out` for each file.
+    #[serde(serialize_with = "super::address::written")]
     pub output: String,
     /// Whether the data are sent as they are, as SageMaker does. Otherwise names and first bytes tell their type,
     /// compression and encoding, and every record must get one answer.

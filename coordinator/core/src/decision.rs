@@ -164,6 +164,10 @@ pub struct Task {
     pub weight: Weight,
     /// What the work needs to know.
     pub input: Value,
+    /// The addresses in it.
+    pub addresses: Vec<api::spec::address::Address>,
+    /// The project to which it is confined, while roles are on.
+    pub tenant: Option<Box<api::protocol::tenant::Tenant>>,
 }
 
 /// In which process a task runs.

@@ -5,6 +5,7 @@
 mod address;
 mod commands;
 mod references;
+pub mod stored;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::address::{project_of_address, project_of_outputs};
 pub(crate) use self::commands::{check_name, check_step};
-pub use self::references::REFUSE;
+pub use self::references::{REFUSE, check_address};
 pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;
@@ -77,6 +78,9 @@ pub struct Rights {
     /// Only in the answer to `Whoami`: the address of the store.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub store_uri: String,
+    /// The same: the [prefix](api::spec::prefix) for the source folders and models that it stores.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub store_prefix: String,
 }
 
 /// Whether a record is not confined to a project. The default experiment takes the runs of all of them.
@@ -223,6 +227,14 @@ impl Rights {
             ("", Some((only, _)), None) => only,
             ("", ..) => DEFAULT_PROJECT,
             (chosen, ..) => chosen,
+        }
+    }
+
+    /// The [prefix](api::spec::prefix) of [`Self::project`]. Empty while roles are off, and if it can change nothing there.
+    pub fn prefix(&self) -> String {
+        match self.are_roles_on && self.has(Role::Member, self.project()) {
+            true => api::spec::prefix::of_project(self.project()),
+            false => String::new(),
         }
     }
 

@@ -137,7 +137,8 @@ impl Commands {
                 return reply(to_json(&renewal.take(*step).await?));
             }
             Command::Whoami => {
-                return reply(to_json(&Rights { store_uri: entrance.store_uri.clone(), ..rights }));
+                let (store_uri, store_prefix) = (entrance.store_uri.clone(), rights.prefix());
+                return reply(to_json(&Rights { store_uri, store_prefix, ..rights }));
             }
             Command::Seal { name, value } => {
                 return reply(to_json(&entrance.seal(rights.project(), name, value)?));

@@ -2,23 +2,27 @@
 //! again, so they must be harmless to repeat.
 //!
 //! A heavy task never runs in this process: the core places each attempt on a worker, or in a child of this coordinator.
+//! While roles are on, every task of a project is [confined](store::confined) to it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use api::protocol::offload::{Offload, Outcome, TaskError};
+use api::protocol::tenant::Reach;
 use api::tracking::KIND_RUN;
 use coordinator_core::kinds::publish::PUBLISH;
-use coordinator_core::rights::REFUSE;
+use coordinator_core::rights::{REFUSE, check_address};
 use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task, Weight};
 use serde_json::Value;
+use store::confined::{Confinement, Rule};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::warn;
 
 use crate::leader::leadership::Leadership;
+use crate::raft_node::RaftHandle;
 use crate::rpc::session_handle::SessionHandle;
 use crate::task_handlers::{Heavy, TaskHandlers};
 
@@ -42,13 +46,19 @@ type Placed = (Place, Option<SessionHandle>);
 /// The tasks of one term. Dropping this cancels them.
 pub(crate) struct Tasks {
     handlers: Arc<TaskHandlers>,
+    raft: RaftHandle,
     slots: BTreeMap<&'static str, Arc<Semaphore>>,
     running: BTreeMap<u64, (AbortOnDropHandle<()>, mpsc::Sender<Placed>)>,
 }
 
 impl Tasks {
-    pub(crate) fn new(handlers: TaskHandlers) -> Self {
-        Self { handlers: Arc::new(handlers), slots: BTreeMap::new(), running: BTreeMap::new() }
+    pub(crate) fn new(handlers: TaskHandlers, raft: RaftHandle) -> Self {
+        Self {
+            handlers: Arc::new(handlers),
+            raft,
+            slots: BTreeMap::new(),
+            running: BTreeMap::new(),
+        }
     }
 
     /// The result comes back as an input.
@@ -57,7 +67,8 @@ impl Tasks {
         let slots = self.slots.entry(task.work).or_insert_with(|| Semaphore::new(AT_ONCE).into());
         let (slots, handlers) = (Arc::clone(slots), Arc::clone(&self.handlers));
         let (place, places) = mpsc::channel(1);
-        let mut run = Run { leader, handlers, ticket, owner, task, places };
+        let mut run =
+            Run { leader, handlers, raft: self.raft.clone(), ticket, owner, task, places };
         let run = tokio::spawn(async move {
             let result = run.retry(&slots).await;
             run.leader.tell(Input::TaskEnded { ticket, result }).await;
@@ -90,6 +101,7 @@ impl Tasks {
 struct Run {
     leader: Leadership,
     handlers: Arc<TaskHandlers>,
+    raft: RaftHandle,
     ticket: u64,
     owner: RecordKey,
     task: Task,
@@ -113,6 +125,14 @@ impl Run {
                 || weight == Weight::HeavyWithHttp
                     && heavy.as_ref().is_some_and(|it| it.is_http_local);
         let mut workers = if is_local { Eligible::OnHost(own_host()) } else { Eligible::All };
+        // Only this coordinator knows all that is closed on its host, and a worker of an earlier release confines nothing.
+        let store = format!("{}/", self.handlers.store.trim_end_matches('/'));
+        let is_of_user = |uri: &str| uri.starts_with("file://") && !uri.starts_with(&store);
+        if self.task.tenant.is_some()
+            && publication.iter().flat_map(|it| &it.outputs).any(|it| is_of_user(&it.uri))
+        {
+            workers = Eligible::None;
+        }
         let (mut attempt, mut first_error, mut pause) = (Attempt::First, None, PAUSE_FIRST);
         loop {
             let slot = slots.acquire().await;
@@ -150,10 +170,21 @@ impl Run {
         }
     }
 
+    /// Absent while roles are off.
+    async fn reach(&self) -> Option<Reach> {
+        let (handlers, tenant) = (Arc::clone(&self.handlers), self.task.tenant.clone()?);
+        Some(store::off_runtime(move || std::future::ready(handlers.reach(&tenant))).await)
+    }
+
     async fn run_here(&self) -> Outcome {
+        let confinement = self.reach().await.map(|reach| {
+            let (records, project) = (self.raft.records(), reach.project.clone());
+            let rule: Rule = Box::new(move |address| check_address(&records, &project, address));
+            Confinement { reach, store: self.handlers.store.clone(), rule: Some(rule) }
+        });
         let (handlers, Task { work, input, .. }) = (Arc::clone(&self.handlers), self.task.clone());
         // On its own, so that a panic is a result, too.
-        let run = tokio::spawn(async move { handlers.run(work, input).await });
+        let run = tokio::spawn(async move { handlers.run(work, input, confinement).await });
         match AbortOnDropHandle::new(run).await {
             Ok(result) => result.map_or_else(Outcome::Failed, Outcome::Done),
             Err(panic) => Outcome::Crashed(panic.to_string()),
@@ -166,10 +197,11 @@ impl Run {
         workers: &mut Eligible,
         mut attempt: Attempt,
     ) -> Outcome {
+        let reach = self.reach().await;
         let variable = |name: &str| (name.to_owned(), std::env::var(name).unwrap_or_default());
         // The S3 server of the coordinators must be able to replace and delete what is in its buckets.
         let has_files = self.task.work == PUBLISH.work
-            && (heavy.store.starts_with("file://") || *workers != Eligible::All);
+            && (self.handlers.store.starts_with("file://") || *workers != Eligible::All);
         // If the leader is offline, so is its task on any worker.
         let offline = api::outside::variables(|_| true).into_iter();
         let offline = offline.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -177,9 +209,10 @@ impl Run {
             work: self.task.work.to_owned(),
             input: self.task.input.clone(),
             memory: heavy.memory,
-            store: heavy.store.clone(),
+            store: self.handlers.store.clone(),
             user: has_files.then(|| nix::unistd::geteuid().as_raw()),
             environment: HUB_VARIABLES.map(variable).into_iter().chain(offline).collect(),
+            reach,
         };
         loop {
             let (ticket, eligible, now) = (self.ticket, workers.clone(), attempt.clone());

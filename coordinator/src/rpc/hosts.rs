@@ -84,7 +84,10 @@ impl Hosts {
         let mistaken = base.and_then(|base| Move::between(&base.uri, &uri)).map(|it| {
             format!("the cluster's files are in `{}`, and this is no copy of that", it.from)
         });
-        let own = move || HostFacts::gather(&self.config, &uri, error.or(mistaken));
+        let own = move || HostFacts {
+            lacks_landlock: !store::confined::is_available(),
+            ..HostFacts::gather(&self.config, &uri, error.or(mistaken))
+        };
         let own = tokio::task::spawn_blocking(own).await;
         own.into_iter().chain(workers).collect()
     }

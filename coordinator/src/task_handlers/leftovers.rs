@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use api::config::{EncryptionSection, StoreSection};
+use api::spec::prefix;
 use coordinator_core::kinds::team::Leftovers;
 use store::{Store, StoreError, keys};
 
@@ -33,8 +34,14 @@ pub(super) async fn set_aside(section: &StoreSection, left: Leftovers) -> Result
             store.delete(&object.key).await?;
         }
     }
-    // These list the hashes of the sources that it has sent, and whoever knows a hash can read the file.
-    let is_own = |key: &str| key.split('/').skip(2).take(2).eq(["sent", project.as_str()]);
+    // The next project of this name would own these sources, and the lists of the hashes that it has sent.
+    let own = prefix::of_project(&project);
+    let is_own = |key: &str| match Vec::from_iter(key.split('/').skip(2))[..] {
+        ["sent", name, ..] => name == project,
+        ["folders", name] => prefix::split(name.trim_end_matches(".json")).0 == own,
+        [first, ..] => first == own,
+        [] => false,
+    };
     store.delete_below(keys::SOURCES, |key| !is_own(key)).await.map(drop)
 }
 

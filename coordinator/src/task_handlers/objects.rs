@@ -15,6 +15,7 @@ use coordinator_core::kinds::trigger::{Look, Looked, Objects};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use store::buckets::{find_keys, folder_of, path_of};
+use store::confined::{self, Sandbox};
 use store::{Bucket, Buckets, Object, Store, StoreError};
 
 /// The first byte of a list.
@@ -104,6 +105,7 @@ async fn list(
         }
         None => {
             let path = objects.uri.trim_start_matches("file://");
+            confined::check_path(Path::new(path))?;
             if !Path::new(path).is_dir() {
                 return Err(absent(&format!("folder `{path}`")));
             }
@@ -116,39 +118,48 @@ async fn list(
             )
         }
     };
-    let mut listed = match &place.folder {
-        Some(folder) => files(folder, prefix)?,
-        None => {
-            let (bucket, _) = bucket_and_key(&place.uri).unwrap_or_default();
-            Bucket::open(section, bucket)?.list(prefix).await?
-        }
-    };
     let start = prefix.rfind('/').map_or(0, |slash| slash + 1);
-    listed.retain(|Object { key, .. }| {
+    let counts = |key: &str| {
         let is_hidden =
             key.get(start..).unwrap_or_default().split('/').any(|it| it.starts_with('.'));
         let is_unfinished =
             objects.suffix.is_empty() && UNFINISHED.iter().any(|it| key.ends_with(it));
         key.ends_with(&objects.suffix) && !key.ends_with('/') && !is_hidden && !is_unfinished
-    });
+    };
+    let listed = match &place.folder {
+        Some(folder) => files(folder, prefix, counts)?,
+        None => {
+            let (bucket, _) = bucket_and_key(&place.uri).unwrap_or_default();
+            let all = Bucket::open(section, bucket)?.list(prefix).await?;
+            all.into_iter().filter(|it| counts(&it.key)).collect()
+        }
+    };
     Ok((place, listed))
 }
 
-fn files(folder: &Path, prefix: &str) -> Result<Vec<Object>, StoreError> {
+fn files(
+    folder: &Path,
+    prefix: &str,
+    counts: impl Fn(&str) -> bool,
+) -> Result<Vec<Object>, StoreError> {
     let failed = |path: &Path, problem: String| StoreError::Host {
         path: path.display().to_string(),
         problem,
     };
     let (mut keys, mut files) = (Vec::new(), Vec::new());
-    find_keys(folder, "", prefix, &mut keys).map_err(|error| failed(folder, error.to_string()))?;
+    let found = Sandbox::listing(folder)?.call(|| find_keys(folder, "", prefix, &mut keys));
+    found.map_err(|error| failed(folder, error.to_string()))?;
     if keys.len() > OBJECTS_MAX {
         return Err(failed(
             folder,
             format!("it has more than {OBJECTS_MAX} files: move old ones away"),
         ));
     }
-    for key in keys {
+    for key in keys.into_iter().filter(|key| counts(key)) {
         let path = folder.join(&key);
+        if confined::is_confined() && path.is_symlink() {
+            confined::check_path(&path)?;
+        }
         match path.metadata() {
             // Without the inode, which a copy of the folder would change.
             Ok(found) if found.is_file() => {

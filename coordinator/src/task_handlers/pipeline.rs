@@ -18,20 +18,19 @@ use std::rc::Rc;
 use api::config::StoreSection;
 use api::json_path::JsonPath;
 use api::protocol::offload::TaskError;
-use api::protocol::tenant::Reach;
+use api::spec::address::Address;
 use api::spec::buckets::{Rule, Selection};
 use api::spec::command::SourceId;
 use api::{Name, Secret};
 use coordinator_core::kinds::pipeline::{
     CacheEntry, Candidate, Data, Found, InFile, Inputs, KEEP, Keep, LOOK_UP, Lookup, Parts, READ,
-    Scope, StepState, StepStatus, Unresolved, cache_folder, digest, runs_folder,
+    Scope, StepState, StepStatus, Unresolved, cache_folder, digest,
 };
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use store::buckets::{folder_of, path_of, split};
-use store::{
-    Bucket, Buckets, SigningKeys, Store, StoreError, derive_secret, digest_content, reach,
-};
+use store::confined::{self, Sandbox};
+use store::{Bucket, Buckets, SigningKeys, Store, StoreError, derive_secret, digest_content};
 
 use self::code::{Chosen, Code};
 use super::{TaskHandlers, of_store};
@@ -56,21 +55,13 @@ async fn look_up(
     (section, keys): (StoreSection, SigningKeys),
     lookup: Lookup,
 ) -> Result<Vec<Found>, TaskError> {
-    let mut content = Content::open(section)?;
-    content.reach = RefCell::new(lookup.tenant.as_ref().map(|tenant| {
-        let store = content.section.uri.trim_end_matches('/');
-        reach::of(tenant, store, store.strip_prefix("file://").map(PathBuf::from).as_slice())
-    }));
-    content.allow_outputs(&lookup.pipeline, &lookup.run);
-    Ok(content.look_up(lookup, &keys).await)
+    Ok(Content::open(section)?.look_up(lookup, &keys).await)
 }
 
 /// The store, and what one task has read of it.
 struct Content {
     section: StoreSection,
     store: Store,
-    /// The files that may be read, unless the leader has checked their addresses.
-    reach: RefCell<Option<Reach>>,
     /// The output of one step is the input of the next.
     digests: RefCell<BTreeMap<String, String>>,
     code: RefCell<BTreeMap<String, Rc<Code>>>,
@@ -80,32 +71,14 @@ struct Content {
 impl Content {
     fn open(section: StoreSection) -> Result<Self, TaskError> {
         let store = Store::open(&section, &section.uri).map_err(of_store)?;
-        let (reach, digests, code, packages) = Default::default();
-        Ok(Self { section, store, reach, digests, code, packages })
-    }
-
-    /// Lets it read the outputs of one run. Other runs of a pipeline of this name may be another project's.
-    fn allow_outputs(&self, pipeline: &Name, run: &str) {
-        let store = self.section.uri.trim_end_matches('/');
-        let key = format!("{}/{run}", runs_folder(pipeline));
-        if let Some(own) = &mut *self.reach.borrow_mut() {
-            own.allowed.push(match store.strip_prefix("file://") {
-                Some(folder) => reach::address(&Path::new(folder).join(key)),
-                None => format!("{store}/{key}/"),
-            });
-        }
+        let (digests, code, packages) = Default::default();
+        Ok(Self { section, store, digests, code, packages })
     }
 
     /// Looks up the steps that are ready, then those that their hits have made ready, and so on.
     async fn look_up(&self, mut lookup: Lookup, keys: &SigningKeys) -> Vec<Found> {
         let (mut left, mut all) = (std::mem::take(&mut lookup.steps), Vec::new());
-        let mut allowed = BTreeSet::new();
         loop {
-            for run in lookup.before.values().filter_map(|status| status.from_run.as_ref()) {
-                if allowed.insert(run.clone()) {
-                    self.allow_outputs(&lookup.pipeline, run);
-                }
-            }
             let is_ready =
                 |step: &mut Candidate| step.after.iter().all(|it| lookup.before.contains_key(it));
             let ready: Vec<_> = left.extract_if(.., is_ready).collect();
@@ -325,6 +298,7 @@ impl Content {
                 format!("{} {}", found.bytes, found.digest)
             }
             Ok(found) if found.files > 0 => found.digest,
+            Err(StoreError::Foreign(why)) => return Err(why),
             Ok(_) | Err(StoreError::Address(_)) => String::new(),
             Err(error) if is_absent || error.is_not_found() => String::new(),
             Err(error) => return Err(format!("the leader cannot read {uri}: {error}")),
@@ -337,6 +311,7 @@ impl Content {
         if let Some(code) = self.code.borrow().get(&source.digest) {
             return Ok(Rc::clone(code));
         }
+        confined::check(&Address::Source(source.digest.clone()))?;
         let code = Rc::new(Code::read(&self.store, source).await?);
         self.code.borrow_mut().insert(source.digest.clone(), Rc::clone(&code));
         Ok(code)
@@ -349,14 +324,16 @@ impl Content {
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
         let wrong =
             |problem: &dyn std::fmt::Display| TaskError::lasting(format!("{uri}: {problem}"));
-        self.reach.borrow().iter().try_for_each(|own| reach::check(own, uri)).map_err(of_store)?;
+        confined::check(&Address::Read(uri.clone())).map_err(of_store)?;
         let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
         let mut json = Vec::new();
         if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {
             if !file.is_file() {
                 return Err(wrong(&"there is no such file"));
             }
-            let read = store::bucket_files::Reader::open(&file)
+            let sandbox = Sandbox::reading(&file).map_err(of_store)?;
+            let read = sandbox
+                .call(|| store::bucket_files::Reader::open(&file))
                 .and_then(|it| it.read(0..it.bytes.min(FILE_BYTES_MAX + 1)));
             json = read.map_err(|error| wrong(&error))?.into();
         } else {

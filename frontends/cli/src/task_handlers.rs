@@ -21,6 +21,7 @@ use coordinator_core::kinds::recommendation::SEND_LOAD;
 use coordinator_core::kinds::{alarm, tuning};
 use sagemaker::ApiOptions;
 use serde_json::Value;
+use store::confined::Confinement;
 use store::{Store, StoreError};
 use worker::offload::Order;
 
@@ -60,7 +61,8 @@ pub async fn run_heavy(Order { task, host, scratch }: Order) -> Result<Value, Ta
     handlers.add(&SEND_LOAD, &options, async |options, test| {
         load::test(options, test).await.map_err(TaskError::lasting)
     });
-    handlers.run(&task.work, task.input).await
+    let confinement = task.reach.map(|reach| Confinement { reach, store: task.store, rule: None });
+    handlers.run(&task.work, task.input, confinement).await
 }
 
 async fn publish(options: ApiOptions, publication: Publication) -> Result<(), TaskError> {

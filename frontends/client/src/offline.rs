@@ -186,6 +186,7 @@ impl ClusterClient {
         }
         task["groups"] = described.into();
         let (folder, store) = (tempfile::tempdir()?, Store::open(section, &section.uri)?);
+        let store = store.for_project(&self.store_prefix().await?);
         std::fs::write(folder.path().join(TASK), task.to_string())?;
         let tree = Tree::of_folder(folder.path())?;
         let source = save_source(&store, folder.path(), tree, |_| (), &mut |_| ()).await?;

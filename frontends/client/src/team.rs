@@ -45,6 +45,11 @@ impl ClusterClient {
         self.execute(&Command::Whoami).await
     }
 
+    /// The [prefix](api::spec::prefix) for the source folders and models that it stores.
+    pub async fn store_prefix(&self) -> Result<String> {
+        Ok(self.whoami().await?.store_prefix)
+    }
+
     /// The project of its new records.
     pub async fn project(&self) -> Result<String> {
         match self.caller() {

@@ -106,6 +106,7 @@ impl Wish<'_> {
     /// run on this machine.
     pub async fn of_command(
         self,
+        client: &ClusterClient,
         command: &CommandSpec,
         status: &JobStatus,
         section: &StoreSection,
@@ -116,7 +117,8 @@ impl Wish<'_> {
         let (mut origin, id) =
             (origin(self.original, status, &command.channels), &self.original.id);
         let mut restored =
-            source::restore(&mut command, id, status, &mut origin.git, is_here, section).await?;
+            source::restore(client, &mut command, id, status, &mut origin.git, is_here, section)
+                .await?;
         restored.warnings.splice(..0, doubts);
         unschedule(&mut command.tags);
         Ok((CommandSpec { experiment: Some(self.experiment), origin, ..command }, restored))

@@ -201,6 +201,9 @@ async fn import_container(
     if let Some(schema) = schema.filter(|_| many.is_none() && !folder.path().join(LIBRARY).exists())
     {
         if !folder.path().join(keys::MODEL_DESCRIPTOR).exists() {
+            if store::confined::is_confined() {
+                text::check_links(folder.path(), &folder.path().canonicalize()?)?;
+            }
             (options.convert)(&schema.name, folder.path()).map_err(ApiError::validation)?;
         }
         let store = Store::open(&options.store, &options.store.uri)?;

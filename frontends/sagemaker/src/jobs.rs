@@ -250,7 +250,8 @@ pub(crate) async fn source(api: &Api, folder: &Path, runtime: &Environment) -> R
 
 /// Stores a folder as it is.
 pub(crate) async fn store(api: &Api, folder: &Path) -> Result<SourceId> {
-    let store = api.store()?;
+    let prefix = if api.are_roles_on { api.client.store_prefix().await? } else { String::new() };
+    let store = api.store()?.for_project(&prefix);
     let tree = Tree::of_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
 }

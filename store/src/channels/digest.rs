@@ -14,6 +14,7 @@ use std::time::SystemTime;
 use api::config::StoreSection;
 use api::lock;
 use api::provenance::{DataDigest, DigestOf};
+use api::spec::address::Address;
 use api::spec::buckets::{Rule, Selection, bucket_and_key, is_object};
 use blake3::{Hash, Hasher};
 use tokio::task::yield_now;
@@ -22,6 +23,7 @@ use crate::blocking::off_runtime;
 use crate::buckets::{local_path, located};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::select::{Selected, Source, in_place, select};
+use crate::confined::{self, Sandbox};
 use crate::encryption::bucket_files::{self, Reader};
 use crate::error::StoreError;
 
@@ -71,6 +73,7 @@ async fn digest_into(
     store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
     off_runtime(move || async move {
+        confined::check(&Address::Read(uri.clone()))?;
         // The digest of an augmented manifest covers its labels and addresses, but not its files.
         let selection = selection.filter(|it| it.rule != Rule::Augmented);
         let selection = selection.map(|it| located(&it, &uri, &store));
@@ -79,7 +82,9 @@ async fn digest_into(
             None => local_path(&uri, &store)?,
         };
         if let Some(path) = path {
-            return of_path(files, &path).await.map_err(|error| StoreError::host(&path, &error));
+            let (sandbox, root) = (Sandbox::reading(&path)?, path.clone());
+            let found = sandbox.run(async move { of_path(files, &root).await }).await;
+            return found.map_err(|error| StoreError::host(&path, &error));
         }
         let Some(selection) = selection else {
             let (bucket, key) = bucket_and_key(&uri).unwrap_or((uri.as_str(), ""));

@@ -14,6 +14,7 @@ use super::bucket::Object;
 use super::select::{Source, object_of, select};
 use crate::broker;
 use crate::buckets::{find_keys, folder_of, make_room, path_of, split};
+use crate::confined::{self, Sandbox};
 use crate::encryption::bucket_files::Reader;
 use crate::error::{Place, StoreError};
 use crate::nonce::nonce;
@@ -143,6 +144,8 @@ impl Outputs {
                 return Ok(Self::Server(Store::bucket(section, name)?, key.into()));
             }
         };
+        // A confined task must create it in this way.
+        Sandbox::writing(&root, None)?;
         for folder in [&root, &unfinished].into_iter().filter(|it| broker::key_of(it).is_none()) {
             fs::create_dir_all(folder).map_err(|error| StoreError::host(folder, &error))?;
         }
@@ -168,13 +171,19 @@ impl Outputs {
         if let Some(key) = broker::key_of(&to) {
             return broker::write((&to, key), (None, true), content, failed).await;
         }
+        let sandbox = Sandbox::writing(root, None)?;
+        confined::check_path(to.parent().unwrap_or(root))?;
         let written = async {
-            let (mut file, mut content) = (File::create(&from).map_err(failed)?, Box::pin(content));
+            let mut file = sandbox.call(|| File::create(&from)).map_err(failed)?;
+            let mut content = Box::pin(content);
             while let Some(part) = content.try_next().await? {
                 file.write_all(&part).map_err(failed)?;
             }
-            make_room(&to).and_then(|()| move_file(&from, &to)).map_err(failed)?;
-            File::open(to.parent().unwrap_or(root)).and_then(|it| it.sync_all()).map_err(failed)
+            let finish = || {
+                make_room(&to).and_then(|()| move_file(&from, &to))?;
+                File::open(to.parent().unwrap_or(root))?.sync_all()
+            };
+            sandbox.call(finish).map_err(failed)
         };
         written.await.inspect_err(|_| drop(fs::remove_file(&from)))
     }

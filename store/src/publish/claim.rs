@@ -11,6 +11,7 @@ use std::path::Path;
 use serde::Deserialize;
 
 use super::{PART_BYTES, Publisher, Target, below};
+use crate::confined;
 use crate::error::StoreError;
 use crate::store::with_retries;
 use crate::trees::tree::Tree;
@@ -67,12 +68,18 @@ impl Publisher {
 impl Target {
     async fn read(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         match self {
-            Self::Folder(root) => match fs::read(root.join(name)) {
-                Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-                    Ok(None)
+            Self::Folder(root, sandbox) => {
+                let path = root.join(name);
+                confined::check_path(&path)?;
+                match sandbox.call(|| fs::read(&path)) {
+                    Err(it)
+                        if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+                    {
+                        Ok(None)
+                    }
+                    read => read.map(Some).map_err(|error| StoreError::host(&path, &error)),
                 }
-                read => read.map(Some).map_err(|error| StoreError::host(&root.join(name), &error)),
-            },
+            }
             Self::Server(bucket, key) => {
                 let key = below(key, name);
                 match with_retries(|| bucket.get_bounded(&key, PART_BYTES)).await {
@@ -87,10 +94,13 @@ impl Target {
     async fn hash(&self, name: &str) -> Result<Option<String>, StoreError> {
         let mut hasher = blake3::Hasher::new();
         match self {
-            Self::Folder(root) if !root.join(name).is_file() => return Ok(None),
-            Self::Folder(root) => {
+            Self::Folder(root, sandbox) => {
                 let path = root.join(name);
-                let read = File::open(&path).and_then(|file| hasher.update_reader(file).map(drop));
+                if confined::check_path(&path).is_err() || !path.is_file() {
+                    return Ok(None);
+                }
+                let file = sandbox.call(|| File::open(&path));
+                let read = file.and_then(|file| hasher.update_reader(file).map(drop));
                 read.map_err(|error| StoreError::host(&path, &error))?;
             }
             Self::Server(bucket, key) => {

@@ -75,7 +75,8 @@ pub async fn import_weights(
     let hashed = hashing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     let (sha256, bytes) = hashed.map_err(|error| StoreError::host(weights, &error))?;
     let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
-    let key = key.unwrap_or_else(|| keys::imported_model(&blake3::hash(&identity).to_hex()));
+    let digest = format!("{}{}", store.project_prefix, blake3::hash(&identity).to_hex());
+    let key = key.unwrap_or_else(|| keys::imported_model(&digest));
     let weights_key = format!("{key}/{}", keys::MODEL_WEIGHTS);
     store.check_key_once().await?;
     copy_file_to_store(store, &weights_key, weights, sent).await?;

@@ -3,6 +3,8 @@
 //! ```text
 //! source/WEEK/content/HASH          the content of files, which the commands of a week share
 //! source/WEEK/folders/HASH.json     a folder, as a `Tree`
+//! source/WEEK/PREFIX/content/HASH   while roles are on, those of one project: see `api/src/spec/prefix.rs`
+//! source/WEEK/folders/PREFIXHASH.json
 //! ```
 //!
 //! They are deleted by the week, so that nobody has to find out which files are still needed.
@@ -43,7 +45,7 @@ pub async fn save_source(
     sent: &mut (dyn FnMut(u64) + Send),
 ) -> Result<SourceId, StoreError> {
     let week = this_week();
-    let content = format!("{}/content", keys::source(week));
+    let content = keys::source_content(week, &store.project_prefix);
     let found = store.list(&content).await?;
     let mut found: BTreeSet<String> = found.into_iter().map(|object| object.key).collect();
     tree.identify(root, &content).await?;
@@ -53,7 +55,8 @@ pub async fn save_source(
     for _ in 0..ATTEMPTS_MAX {
         let changed = tree.upload(store, root, |key| found.contains(key), sent).await?;
         if changed.is_empty() {
-            let id = SourceId { week, digest: tree.digest() };
+            let id =
+                SourceId { week, digest: format!("{}{}", store.project_prefix, tree.digest()) };
             tree.write(store, &folder_key(&id)).await?;
             return Ok(id);
         }

@@ -60,13 +60,8 @@ impl Access {
         let TlsSection { ca, certificate, key } = &config.tls;
         let (ca, certificate, key) = (absolute(ca), absolute(certificate), absolute(key));
         let (token_file, own) = (&config.cluster.token_file, &config.cluster.dir);
-        // `cluster certs` leaves it there.
-        let authority = ca.parent().map(|folder| folder.join("ca.key")).unwrap_or_default();
-        let secrets = [dir, own, token_file, &key, &authority, &config.store.encryption.key_file];
-        let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
-        let of_google = of_google.iter().chain([&config.store.gcs.credentials_file]);
-        let secrets = secrets.into_iter().chain(of_google).chain(config_file);
-        let secrets = secrets.map(|path| absolute(path));
+        let secrets = [dir].into_iter().chain(config_file).map(|path| absolute(path));
+        let secrets = secrets.chain(config.secret_paths());
         Self {
             secrets: secrets.filter(|path| path.parent().is_some()).collect(),
             coordinators: coordinators.clone(),

@@ -44,6 +44,7 @@ pub struct AnalysisSpec {
     pub command: CommandSpec,
     /// The folder in which its files are published; absent: as the command says.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
     /// A model that the program asks. It is served only for this analysis, so that no endpoint captures these requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]

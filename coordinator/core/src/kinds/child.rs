@@ -22,7 +22,7 @@ pub enum Child {
     /// A job or a command.
     Workload(Spec),
     /// A record of another kind.
-    Record(Apply),
+    Record(#[serde(serialize_with = "api::spec::address::record")] Apply),
 }
 
 impl Child {

@@ -62,6 +62,7 @@ pub struct FeatureGroupSpec {
     pub online: bool,
     /// Where the folder with the history of all records is made: `s3://BUCKET/PREFIX`. Absent: no history is kept.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "api::spec::address::written")]
     pub offline: Option<String>,
     /// So long after its event, a record leaves the online store. A change holds for later writes.
     #[serde(skip_serializing_if = "Option::is_none")]

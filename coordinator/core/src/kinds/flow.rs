@@ -22,6 +22,7 @@ pub struct FlowSpec {
     pub file: Map<String, Value>,
     /// Where its runs publish their tables.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
     /// The encrypted passwords of its databases, by the names of their variables.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

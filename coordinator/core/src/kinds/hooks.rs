@@ -1,5 +1,7 @@
 //! Where the leader treats the records of a kind, or their children, in a special way. Most kinds need none of this.
 
+use std::borrow::Cow;
+
 use api::ids::{ModelId, Name};
 use api::records::AnyRecord;
 use serde_json::Value;
@@ -23,8 +25,8 @@ pub struct Hooks {
     pub(crate) needs_budget: bool,
     /// Whether [`View::spent`] has the spending of the project with its name.
     pub(crate) sees_spending: bool,
-    /// The part of an admitted record with the addresses and records that its project must be allowed to use.
-    pub(crate) references: fn(&AnyRecord) -> &Value,
+    /// The specification of an admitted record, or one with only those of its addresses that must be checked.
+    pub(crate) references: fn(&AnyRecord) -> Cow<'_, Value>,
     /// A request was admitted.
     pub(crate) applied: fn(&mut Draft, &Records, Applied<'_>) -> Checked,
     /// A record with this name goes from one status to the next.
@@ -59,7 +61,7 @@ impl Hooks {
         shares_names_with_jobs: false,
         needs_budget: false,
         sees_spending: false,
-        references: |record| &record.spec,
+        references: |record| Cow::Borrowed(&record.spec),
         applied: |_, _, _| Ok(()),
         reconciled: |_, _, _, _, _| (),
         check_unused: |_, _| Ok(()),

@@ -7,6 +7,7 @@ use api::json::convert;
 use api::protocol::command::Apply;
 use api::records::{AnyRecord, Phase, Record};
 use api::spec::Spec;
+use api::spec::address::{self, Address};
 use api::spec::command::SourceId;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -201,6 +202,8 @@ pub trait AnyKind: Sync {
     fn sources(&self, json: &[u8]) -> serde_json::Result<Vec<SourceId>>;
     /// Those of a record that does not exist yet.
     fn sources_of_spec(&self, name: &Name, spec: &Value) -> Vec<SourceId>;
+    /// The addresses in a specification.
+    fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<Address>>;
     /// Also returns the new status.
     fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)>;
 }
@@ -319,6 +322,10 @@ impl<K: Kind> AnyKind for K {
     fn sources_of_spec(&self, name: &Name, spec: &Value) -> Vec<SourceId> {
         let record = |spec| Record::of(name.to_string(), name.clone(), spec, K::Status::default());
         convert(spec).map_or_else(|_| Vec::new(), |spec| K::sources(&record(spec)))
+    }
+
+    fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<Address>> {
+        address::of(&convert::<K::Spec>(spec)?)
     }
 
     fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)> {

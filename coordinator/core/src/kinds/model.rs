@@ -12,6 +12,7 @@ mod entry;
 mod registry;
 pub mod shared;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{ModelId, ModelIdError, Name};
@@ -159,6 +160,7 @@ pub struct ImportLogged {
     /// The name of the model.
     pub name: Name,
     /// The address of its artifacts.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// See [`Import`].
     pub key: String,
@@ -372,7 +374,10 @@ impl Kind for Model {
     const HOOKS: &'static Hooks = &Hooks {
         shares_names_with_jobs: true,
         // Nothing else that a version names can change.
-        references: |it| if it.revision > 1 { &it.spec["source"] } else { &it.spec },
+        references: |it| match it.revision {
+            ..=1 => Cow::Borrowed(&it.spec),
+            _ => Cow::Owned(json!({ "source": it.spec["source"] })),
+        },
         applied: registry::note,
         check_unused,
         ..Hooks::NONE

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use api::protocol::offload::TaskError;
+use api::spec::address::{self, Address};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,6 +17,7 @@ pub struct TaskType<In, Out> {
     pub work: &'static str,
     weight: Weight,
     input: Codec<In>,
+    addresses: fn(&In) -> Vec<Address>,
     output: Codec<Out>,
 }
 
@@ -31,7 +33,14 @@ impl<T: Serialize + DeserializeOwned> Codec<T> {
 impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> TaskType<In, Out> {
     /// See [`Self::work`].
     pub const fn new(work: &'static str, weight: Weight) -> Self {
-        Self { work, weight, input: Codec::<In>::JSON, output: Codec::<Out>::JSON }
+        Self {
+            work,
+            weight,
+            input: Codec::<In>::JSON,
+            // It fails only for an input that cannot be encoded either.
+            addresses: |it| address::of(it).unwrap_or_default(),
+            output: Codec::<Out>::JSON,
+        }
     }
 
     /// The same with [`Weight::Light`].
@@ -43,12 +52,14 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> TaskTy
 impl<In, Out> TaskType<In, Out> {
     /// A task of this type. `name`: see [`Task::name`].
     pub fn task(&self, name: impl Into<String>, input: &In) -> Task {
-        Task { input: (self.input.encode)(input), ..self.started(name) }
+        let addresses = (self.addresses)(input);
+        Task { input: (self.input.encode)(input), addresses, ..self.started(name) }
     }
 
     /// Keeps a task of the last plan, which needs no input any more.
     pub fn started(&self, name: impl Into<String>) -> Task {
-        Task { name: name.into(), work: self.work, weight: self.weight, input: Value::Null }
+        let (input, addresses, tenant) = Default::default();
+        Task { name: name.into(), work: self.work, weight: self.weight, input, addresses, tenant }
     }
 
     /// The result of a task of the last plan, if it has ended.

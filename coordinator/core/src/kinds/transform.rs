@@ -45,6 +45,7 @@ pub static CAPTURE: TaskType<Captured, ()> = TaskType::light("list its files for
 #[allow(missing_docs, reason = "see above")]
 pub struct Captured {
     pub batch: Batch,
+    #[serde(serialize_with = "api::spec::address::written")]
     pub folder: String,
     pub file: String,
 }
@@ -78,6 +79,7 @@ pub struct TransformSpec {
     pub limits: BTreeMap<Limit, Span>,
     /// The folder in which it leaves the lists of its files when it has succeeded, for monitors.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "api::spec::address::written")]
     pub capture: Option<String>,
     /// The request `CreateTransformJob` that has created it.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -60,7 +60,7 @@ pub enum Source {
     /// Records that change.
     Records(Watch),
     /// The notifications of asynchronous endpoints with this topic. They wait in the store, and are no events.
-    Topic(String),
+    Topic(#[serde(serialize_with = "api::spec::address::topic")] String),
 }
 
 /// What is done for an event.

@@ -13,6 +13,7 @@ use api::records::{
     Reference, ReplicasSpec, Workload as Record,
 };
 use api::spec::Spec;
+use api::spec::address;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{TITLE_TAG, Tracking};
 
@@ -48,13 +49,15 @@ pub(super) struct Origin {
     pub(super) project: String,
     pub(super) tags: BTreeMap<String, String>,
     pub(super) parent: Option<Reference>,
+    /// Those of the caller, unless a record creates it.
+    pub(super) rights: Option<Rights>,
 }
 
 impl Origin {
     /// That of what a workload makes, which is not its child.
     pub(super) fn of(workload: &Workload) -> Self {
         let (owner, project) = (workload.owner.clone(), workload.project.clone());
-        Self { owner, project, tags: workload.tags.clone(), parent: None }
+        Self { owner, project, tags: workload.tags.clone(), ..Self::default() }
     }
 
     /// The name of the project.
@@ -79,8 +82,8 @@ impl Leader {
     ) -> Reply {
         let rights = Rights::of(records, caller, self.now)?;
         let project = rights.allow_command(records, &command)?;
-        let (owner, stored) = (rights.caller.user, api::records::stored_project(&project));
-        let origin = Origin { owner, project: stored, ..Origin::default() };
+        let (owner, stored) = (rights.caller.user.clone(), api::records::stored_project(&project));
+        let origin = Origin { owner, project: stored, rights: Some(rights), ..Origin::default() };
         let refers = match &command {
             Command::Apply(apply) => !kinds::hooks(&apply.kind).is_of_rights,
             other => matches!(other, Command::Submit { .. }),
@@ -177,7 +180,8 @@ impl Leader {
         let spec = &*spec;
         self.check_quota(origin.project(), spec, model.as_ref())?;
         let (kind, name) = (spec.kind(), spec.name());
-        rights::check_references(records, origin.project(), kind, spec)?;
+        let (project, caller) = (origin.project(), origin.rights.as_ref());
+        rights::check_references(records, project, caller, kind, &|| address::of(spec))?;
         if kind != KIND_REPLICAS {
             rights::check_name(records, origin.project(), name)?;
         }
@@ -253,7 +257,7 @@ impl Leader {
             model,
             ..JobStatus::default()
         };
-        let Origin { owner, project, mut tags, parent } = origin.clone();
+        let Origin { owner, project, mut tags, parent, .. } = origin.clone();
         tags.extend(match &spec {
             Spec::Job(job) => job.tags.clone(),
             Spec::Command(command) => command.tags.clone(),
@@ -400,7 +404,7 @@ impl Leader {
         let mut record = self.accounted(job);
         if let Some(mut spec) = spec {
             check(&records.of_project(job.project()), &mut spec)?;
-            rights::check_references(records, job.project(), kind, &spec)?;
+            rights::check_references(records, job.project(), None, kind, &|| address::of(&spec))?;
             if (spec.kind(), spec.name()) != (kind, &job.name) {
                 return Err(Refusal::Invalid("the changed job has another name".into()));
             }

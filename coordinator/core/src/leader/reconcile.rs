@@ -117,12 +117,9 @@ impl Leader {
             rights::check_name(records, origin.project(), name)?;
         }
         let (kind, record) = self.admitted(records, origin, apply)?;
-        rights::check_references(
-            records,
-            origin.project(),
-            kind.name(),
-            (hooks.references)(&record),
-        )?;
+        let (project, caller) = (origin.project(), origin.rights.as_ref());
+        let addresses = || kind.addresses(&(hooks.references)(&record));
+        rights::check_references(records, project, caller, kind.name(), &addresses)?;
         if record.revision == 1 {
             self.check_room(records, kind.name())?;
             if hooks.needs_budget {
@@ -260,6 +257,7 @@ impl Leader {
             owner: record.owner.clone(),
             project: record.project.clone(),
             tags: record.tags.clone(),
+            rights: None,
             parent: Some(Reference { kind: key.kind.clone(), id: key.id.clone() }),
         };
         // With faults of its own: if the archive cannot be read, only this record waits.
@@ -286,7 +284,7 @@ impl Leader {
             let (status, mut plan) = kind.reconcile(&record, view).map_err(|e| e.to_string())?;
             for task in &mut plan.tasks {
                 if view.tasks().all(|started| started != task.name) {
-                    rights::confine(&asked, origin.project(), task);
+                    rights::confine(&asked, origin.project(), kind.name(), task);
                 }
             }
             view.fault.take().map_or(Ok(()), |fault| Err(fault.to_string()))?;

@@ -1,18 +1,21 @@
 //! What a record may name besides other records: buckets, folders and the files of models. The cluster reads and writes them
 //! with its own rights, so while roles are on, they must be those of the record's project.
 //!
-//! Every text of a specification is looked at, whatever its key is, so that no new field goes unchecked.
+//! The type of an [`Address`] says how it is checked. Hyperparameters, variables and the requests of SageMaker's API have no types,
+//! so each of their texts that has the form of an address counts as one that is read.
 
 use std::path::Path;
 
+use api::caller::Role;
 use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_MODEL};
+use api::spec::address::{self, Address};
 use api::spec::buckets::is_object;
+use api::spec::prefix;
 use api::tracking::KIND_LOGGED_MODEL;
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::address::{project_of_address, project_of_outputs};
-use super::{project_of, project_of_workload};
+use super::{Rights, project_of, project_of_workload, stored};
 use crate::decision::{Denied, Refusal, Task};
 use crate::kinds::analysis::READ_FINDINGS;
 use crate::kinds::feature_group::{FeatureGroup, name_of};
@@ -23,7 +26,7 @@ use crate::kinds::publish::PUBLISH;
 use crate::kinds::team::places::{self, below};
 use crate::kinds::team::{self, OWN_BUCKET, Project, are_on, removed, store};
 use crate::kinds::trigger::Trigger;
-use crate::kinds::{Envelope, Kind, RecordOf, alarm};
+use crate::kinds::{self, Envelope, Kind, RecordOf, alarm};
 use crate::records::Records;
 use crate::tenant;
 use crate::text::quoted;
@@ -46,37 +49,52 @@ fn parts(path: &str) -> Vec<&str> {
     path.split('/').filter(|part| !matches!(*part, "" | ".")).collect()
 }
 
-/// Checks the specification of a record.
+/// Checks the addresses of a record. `caller`: who asks for it, unless another record does.
 pub(crate) fn check_references(
     records: &Records,
     project: &str,
+    caller: Option<&Rights>,
     kind: &str,
-    spec: &impl Serialize,
+    addresses: &dyn Fn() -> serde_json::Result<Vec<Address>>,
 ) -> Result<(), Refusal> {
-    // These have parts of addresses. Their steps are checked when they start.
-    let is_template = [KIND_PIPELINE, KIND_PIPELINE_RUN, KIND_PIPELINE_COPY].contains(&kind);
-    if !are_on(records) || is_template || team::has_kind(kind) {
+    if !are_on(records) || team::has_kind(kind) {
         return Ok(());
     }
-    let (scope, spec) = (Scope { records, project, store: store(records) }, json!(spec));
-    let checked = scope.check("", &spec).and_then(|()| scope.check_outputs(&spec));
-    let checked = checked.and_then(|()| scope.check_serving(kind, &spec));
-    let checked = checked.and_then(|()| check_whole(kind, &spec));
+    let mut all = addresses().map_err(|error| Refusal::Invalid(error.to_string()))?;
+    // These have parts of addresses. Their steps are checked when they start.
+    if [KIND_PIPELINE, KIND_PIPELINE_RUN, KIND_PIPELINE_COPY].contains(&kind) {
+        all.retain(|it| matches!(it, Address::Source(_)));
+    }
+    let scope = Scope { caller, ..Scope::of(records, project) };
+    let checked = scope.check_all(&all).and_then(|()| scope.check_serving(kind, &all));
+    let checked = checked.and_then(|()| check_whole(kind, &all));
     records.sound()?;
     Ok(checked.map_err(Denied::because)?)
 }
 
+/// Checks an address that a task of the leader has found by itself, as in a manifest or a step that has not started.
+///
+/// # Errors
+/// A message for the user.
+pub fn check_address(records: &Records, project: &str, address: &Address) -> Result<(), String> {
+    let checked = Scope::of(records, project).check(address);
+    records.sound().map_err(|fault| fault.to_string()).and(checked)
+}
+
 /// A version takes its folder with it when it is deleted. A part of a folder may be another project's, too.
-fn check_whole(kind: &str, spec: &Value) -> Result<(), String> {
-    let key = spec["files"]["fact"]["key"].as_str().filter(|_| kind == KIND_MODEL);
-    match key.filter(|key| key.strip_prefix("imported/").is_some_and(|it| it.contains('/'))) {
-        Some(key) => Err(format!("the files {} are only a part of a model", quoted(key))),
-        None => Ok(()),
+fn check_whole(kind: &str, addresses: &[Address]) -> Result<(), String> {
+    let is_part = |key: &str| key.strip_prefix("imported/").is_some_and(|it| it.contains('/'));
+    // The folders of its containers follow its own.
+    match addresses.iter().find(|it| matches!(it, Address::Model(_))) {
+        Some(Address::Model(key)) if kind == KIND_MODEL && is_part(key) => {
+            Err(format!("the files {} are only a part of a model", quoted(key)))
+        }
+        _ => Ok(()),
     }
 }
 
-/// Tells a new task its project, or replaces it if it names what belongs to another one.
-pub(crate) fn confine(records: &Records, project: &str, task: &mut Task) {
+/// Tells a new task its project, or replaces it if it names what belongs to another one. `kind`: that of its record.
+pub(crate) fn confine(records: &Records, project: &str, kind: &str, task: &mut Task) {
     // A client may have written the sender.
     if let Some(Value::Object(sender)) = task.input.get_mut("sender") {
         sender.remove("project");
@@ -93,20 +111,17 @@ pub(crate) fn confine(records: &Records, project: &str, task: &mut Task) {
         let since = removed::read(records, Project::NAME, project).map_or(0, |it| it.ms);
         task.input["part"] = json!(format!("projects/{project}.{since}/"));
     }
-    // The cache has parts of addresses, and checks the files that it reads itself.
-    if task.work == LOOK_UP.work
-        && are_on(records)
-        && let Some(input) = task.input.as_object_mut()
-    {
-        input.insert("tenant".to_owned(), json!(tenant::of_project(records, project)));
+    // The tasks of the other kinds work for the cluster itself.
+    if !are_on(records) || team::has_kind(kind) {
+        return;
     }
-    if task.work == PUBLISH.work && are_on(records) {
+    task.tenant = Some(Box::new(tenant::of_project(records, project)));
+    if task.work == PUBLISH.work {
         task.input["is_shared"] = json!(true);
     }
-    // Outputs were checked with their workload.
-    if are_on(records)
-        && ![PUBLISH.work, LOOK_UP.work].contains(&task.work)
-        && let Err(why) = (Scope { records, project, store: store(records) }).check("", &task.input)
+    // Outputs were checked with their workload. The cache has parts of addresses, and asks when it has put them together.
+    if ![PUBLISH.work, LOOK_UP.work].contains(&task.work)
+        && let Err(why) = Scope::of(records, project).check_all(&task.addresses)
     {
         (task.work, task.input) = (REFUSE, json!(why));
     }
@@ -116,55 +131,87 @@ pub(crate) fn confine(records: &Records, project: &str, task: &mut Task) {
 struct Scope<'a> {
     records: &'a Records,
     project: &'a str,
+    /// It may bring sources and imported models of its other projects along, as for a rerun.
+    caller: Option<&'a Rights>,
     store: String,
 }
 
-impl Scope<'_> {
-    fn check(&self, key: &str, value: &Value) -> Result<(), String> {
-        match value {
-            // Only the program reads these, with its own rights.
-            Value::Array(words) if key == "argv" && words.iter().all(Value::is_string) => Ok(()),
-            Value::Array(all) => all.iter().try_for_each(|one| self.check("", one)),
-            Value::Object(members) => {
-                if let (Some(Value::String(folder)), true) =
-                    (members.get("key"), members.contains_key("sha256"))
-                {
-                    self.check_files(folder)?;
-                }
-                if let (Some(folder), true) = (members.get("buckets"), members.contains_key("rule"))
-                    && folder.as_str().is_some_and(|it| format!("file://{it}") != self.buckets())
-                {
-                    return Err(format!("the buckets of this cluster are not in {folder}"));
-                }
-                members.iter().try_for_each(|(key, value)| self.check(key, value))
+impl<'a> Scope<'a> {
+    fn of(records: &'a Records, project: &'a str) -> Self {
+        Self { records, project, caller: None, store: store(records) }
+    }
+
+    fn sees(&self, project: &str) -> bool {
+        project == self.project || self.caller.is_some_and(|it| it.has(Role::Viewer, project))
+    }
+
+    fn check_all(&self, addresses: &[Address]) -> Result<(), String> {
+        addresses.iter().try_for_each(|address| self.check(address))
+    }
+
+    fn check(&self, address: &Address) -> Result<(), String> {
+        let (records, project, sees) = (self.records, self.project, |it: &str| self.sees(it));
+        let is_administrator = self.caller.is_some_and(|it| it.is_administrator);
+        match address {
+            Address::Read(uri) | Address::Text(uri) => self.check_read(uri),
+            Address::Written(uri) => self.check_read(uri).and_then(|()| self.check_written(uri)),
+            Address::Subfolder(path) if parts(path).contains(&"..") => {
+                Err(format!("found the folder {}, expected one without `..`", quoted(path)))
             }
-            // It is appended to an address, as in a capture.
-            Value::String(text) if key == "folder" && parts(text).contains(&"..") => {
-                Err(format!("found the folder {}, expected one without `..`", quoted(text)))
+            Address::Buckets(folder) if format!("file://{folder}") != self.buckets() => {
+                Err(format!("the buckets of this cluster are not in {folder:?}"))
             }
-            // SageMaker's SDK passes texts in quotes.
-            Value::String(text) => match serde_json::from_str::<String>(text) {
-                Ok(decoded) => self.check_text(&decoded),
-                Err(_) => self.check_text(text.trim().trim_matches('"')),
-            },
-            _ => Ok(()),
+            Address::Model(key) => self.check_files(key),
+            Address::Source(digest)
+                if !is_administrator && !stored::has_source(records, digest, &sees) =>
+            {
+                Err(format!(
+                    "the source folder {} does not belong to project `{project}`: send the folder again, with this \
+                     release of `cluster`",
+                    quoted(digest)
+                ))
+            }
+            Address::Packages { run, digest }
+                if !is_administrator && !stored::has_packages(records, digest, run, &sees) =>
+            {
+                Err(format!(
+                    "no run of project `{project}` has had the packages {}",
+                    quoted(digest)
+                ))
+            }
+            // Its kind says what is wrong with it when it is created.
+            Address::Record(apply) => {
+                let typed = kinds::named(&apply.kind).map(|kind| kind.addresses(&apply.spec));
+                let all = typed.and_then(Result::ok).or_else(|| address::of(&apply.spec).ok());
+                self.check_all(&all.unwrap_or_default())
+            }
+            Address::Subfolder(_)
+            | Address::Buckets(_)
+            | Address::Source(_)
+            | Address::Packages { .. }
+            | Address::FeatureGroup(_)
+            | Address::Topic(_) => Ok(()),
+        }
+    }
+
+    fn check_read(&self, text: &str) -> Result<(), String> {
+        // SageMaker's SDK passes texts in quotes.
+        match serde_json::from_str::<String>(text) {
+            Ok(decoded) => self.check_text(&decoded),
+            Err(_) => self.check_text(text.trim().trim_matches('"')),
         }
     }
 
     /// The files of jobs and models can be read, but only the cluster writes them: it trusts what is there.
-    fn check_outputs(&self, spec: &Value) -> Result<(), String> {
-        let is_ours = |uri: &&str| {
-            let plain = places::plain(uri);
-            let top = below(&plain, &self.store).and_then(|key| key.split('/').next());
-            matches!(top, Some("jobs" | "imported"))
-        };
-        match texts(spec, &OUTPUTS).into_iter().find(is_ours) {
-            Some(uri) => Err(format!(
+    fn check_written(&self, uri: &str) -> Result<(), String> {
+        let plain = places::plain(uri);
+        match below(&plain, &self.store).and_then(|key| key.split('/').next()) {
+            Some("jobs" | "imported") => Err(format!(
                 "{} is among the cluster's own files: write to a bucket or a folder of project `{}`",
                 quoted(uri),
                 self.project
             )),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -275,8 +322,19 @@ impl Scope<'_> {
                     it.project() == self.project && it.created_ms.to_string() == ms
                 })
             }
-            // Only who has the files knows their digest, or the nonce of their folder.
-            _ => is_secret(folder) && (model::may_be_shared(key) || self.holders(key).is_empty()),
+            _ => match prefix::split(folder).0 {
+                // Clients of earlier releases name a folder after its content alone. Others end in a nonce.
+                "" if is_secret(folder) => {
+                    let is_open = model::may_be_shared(key) && !team::is_strict(self.records);
+                    is_open || {
+                        let holders = self.holders(key);
+                        holders.is_empty() || holders.iter().any(|it| self.sees(it))
+                    }
+                }
+                found => {
+                    stored::project_of_prefix(self.records, found).is_some_and(|it| self.sees(&it))
+                }
+            },
         };
         let is_own = match Vec::from_iter(key.split('/'))[..] {
             _ if key.split('/').any(|part| matches!(part, "" | "." | "..")) => false,
@@ -305,13 +363,14 @@ impl Scope<'_> {
     }
 
     /// Gateways and queues find feature groups and topics by their names.
-    fn check_serving(&self, kind: &str, spec: &Value) -> Result<(), String> {
+    fn check_serving(&self, kind: &str, addresses: &[Address]) -> Result<(), String> {
         if ![KIND_ENDPOINT, Trigger::NAME].contains(&kind) {
             return Ok(());
         }
-        let groups = if kind == KIND_ENDPOINT { texts(spec, &["features"]) } else { Vec::new() };
-        // `GROUP=FIELD` names the field with the id.
-        for group in groups.iter().filter_map(|text| text.split('=').next()) {
+        for address in addresses {
+            let Address::FeatureGroup(text) = address else { continue };
+            // `GROUP=FIELD` names the field with the id.
+            let group = text.split('=').next().unwrap_or_default();
             let owner = project_of(self.records, FeatureGroup::NAME, name_of(group).as_str());
             if owner.is_none_or(|owner| owner != self.project) {
                 return Err(format!(
@@ -321,13 +380,14 @@ impl Scope<'_> {
                 ));
             }
         }
-        let topics = texts(spec, &TOPICS);
-        let kinds = [KIND_ENDPOINT, Trigger::NAME].into_iter().filter(|_| !topics.is_empty());
-        for (_, found) in kinds.flat_map(|kind| self.records.live(kind, "")) {
+        let own = Vec::from_iter(topics(addresses));
+        let kinds = [KIND_ENDPOINT, Trigger::NAME].into_iter().filter(|_| !own.is_empty());
+        for (key, found) in kinds.flat_map(|kind| self.records.live(kind, "")) {
             let other: Value = serde_json::from_slice(&found.json).unwrap_or_default();
+            let theirs = kinds::named(&key.kind).and_then(|it| it.addresses(&other["spec"]).ok());
+            let theirs = theirs.unwrap_or_default();
             if other["project"].as_str().unwrap_or(DEFAULT_PROJECT) != self.project
-                && let Some(topic) =
-                    texts(&other["spec"], &TOPICS).iter().find(|it| topics.contains(it))
+                && let Some(topic) = topics(&theirs).find(|it| own.contains(it))
             {
                 return Err(format!(
                     "another project uses the topic {}: choose another name",
@@ -339,22 +399,8 @@ impl Scope<'_> {
     }
 }
 
-/// The keys of the addresses at which the cluster writes for a record.
-const OUTPUTS: [&str; 6] = ["capture", "failures", "manifests", "offline", "output", "outputs"];
-/// The keys of topics, in triggers and in endpoints.
-const TOPICS: [&str; 2] = ["topic", "topics"];
-
-/// All texts that are anywhere below one of these keys. Without keys: all texts.
-fn texts<'a>(value: &'a Value, keys: &[&str]) -> Vec<&'a str> {
-    match value {
-        Value::String(text) if keys.is_empty() => vec![text.as_str()],
-        Value::Array(all) => all.iter().flat_map(|one| texts(one, keys)).collect(),
-        Value::Object(members) => {
-            let of = |(key, one): (&String, &'a Value)| {
-                texts(one, if keys.contains(&key.as_str()) { &[] } else { keys })
-            };
-            members.iter().flat_map(of).collect()
-        }
-        _ => Vec::new(),
-    }
+fn topics(addresses: &[Address]) -> impl Iterator<Item = &String> {
+    addresses
+        .iter()
+        .filter_map(|it| if let Address::Topic(topic) = it { Some(topic) } else { None })
 }

@@ -66,7 +66,7 @@ impl Term {
             clock,
             sessions: BTreeMap::new(),
             secrets: GangSecrets::default(),
-            tasks: Tasks::new(options.handlers.clone()),
+            tasks: Tasks::new(options.handlers.clone(), options.raft.clone()),
             status,
             raft_term,
             appender: Appender::new(&records),

@@ -8,8 +8,10 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use api::spec::address::Address;
 use coordinator_core::kinds::pipeline::{Data, Inputs, is_marker};
-use store::{digest_channel, reach};
+use store::confined::{self, Sandbox};
+use store::digest_channel;
 
 use super::Content;
 
@@ -23,8 +25,7 @@ impl Content {
         beside.into_iter().for_each(|(uri, is_guess)| inputs.name(uri, is_guess));
         let mut at = 0;
         while let Some(mut named) = inputs.named.get(at).cloned() {
-            let is_foreign =
-                self.reach.borrow().iter().any(|own| reach::check(own, &named.uri).is_err());
+            let is_foreign = confined::check(&Address::Read(named.uri.clone())).is_err();
             if is_foreign && !named.is_guess {
                 return Err(format!("{} is not in a bucket or a folder of its project", named.uri));
             }
@@ -96,6 +97,7 @@ impl Content {
     /// Empty if nothing is there. That of a single file begins with its size and a space.
     async fn state(&self, named: &Data) -> Result<String, String> {
         let Some(path) = named.uri.strip_prefix("file://") else { return self.digest(named).await };
+        confined::check(&Address::Read(named.uri.clone())).map_err(|error| error.to_string())?;
         let unreadable =
             |error: &dyn std::fmt::Display| format!("the leader cannot read {path}: {error}");
         match Path::new(path).metadata() {
@@ -132,7 +134,8 @@ fn folder_of_marker(Data { uri, digest, is_guess, .. }: &Data) -> Option<(String
 /// The state of the first bytes of a file.
 fn beginning(path: &str, bytes: u64) -> std::io::Result<String> {
     let mut hasher = blake3::Hasher::new();
-    let read = std::io::copy(&mut File::open(path)?.take(bytes), &mut hasher)?;
+    let sandbox = Sandbox::reading(Path::new(path)).map_err(std::io::Error::other)?;
+    let read = std::io::copy(&mut sandbox.call(|| File::open(path))?.take(bytes), &mut hasher)?;
     Ok(format!("{read} {:.32}", hasher.finalize().to_hex().as_str()))
 }
 

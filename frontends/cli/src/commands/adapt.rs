@@ -97,10 +97,10 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
     let write = if args.merge.is_some() { Adapting::write_merged } else { Adapting::write };
     let descriptor = write(model, &mut file)?;
     let json = serde_json::to_vec_pretty(&descriptor).or_internal(unwritable())?;
-    let store = Store::open(&section, &section.uri)?;
+    let cluster = Reader::open(global, &access).await?;
+    let store = Store::open(&section, &section.uri)?.for_project(&cluster.store_prefix().await?);
     let fact = import_weights(&store, &name, None, json.into(), &weights, &|_| ()).await?;
     let size = output::bytes(fact.bytes);
-    let cluster = Reader::open(global, &access).await?;
     let record = cluster.register(name, &descriptor.algorithm, fact).await?;
     let text = format!("made `{}` ({size}) {contents}", record.id);
     output::result(global, &super::versions::document(&record, None), &text);

@@ -64,9 +64,10 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
         create_cluster(global, dir).await?;
     }
     let (access, section) = found.map_or_else(|| Access::find(global), Ok)?;
-    let files = store(&section, &name, folder.path()).await?;
+    let cluster = Reader::open(&quiet, &access).await?;
+    let files = store(&cluster, &section, &name, folder.path()).await?;
     let size = output::bytes(files.fact.bytes);
-    let record = register(&*Reader::open(&quiet, &access).await?, name, files, &conversion).await?;
+    let record = register(&cluster, name, files, &conversion).await?;
     let (id, formats) = (&record.id, names(&formats));
     let text = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::result(global, &super::versions::document(&record, None), &text);
@@ -152,13 +153,18 @@ fn names(formats: &[Format]) -> String {
 }
 
 /// Copies a converted model to the store.
-pub(super) async fn store(section: &StoreSection, name: &Name, folder: &Path) -> Result<Files> {
+pub(super) async fn store(
+    client: &ClusterClient,
+    section: &StoreSection,
+    name: &Name,
+    folder: &Path,
+) -> Result<Files> {
     let (weights, gone) = (folder.join(MODEL_WEIGHTS), "the converted model is gone");
     let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(gone)?;
     let algorithm = serve::read_descriptor(&json)?.algorithm;
     let bar = output::progress_bar("copying to the store");
     bar.set_length(weights.metadata().or_internal(gone)?.len());
-    let store = Store::open(section, &section.uri)?;
+    let store = Store::open(section, &section.uri)?.for_project(&client.store_prefix().await?);
     let fact =
         import_weights(&store, name, None, json.into(), &weights, &|sent| bar.inc(sent)).await;
     bar.finish_and_clear();

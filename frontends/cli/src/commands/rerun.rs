@@ -65,7 +65,7 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
         }
         Some((Spec::Command(command), status)) => {
             let (command, restored) =
-                wish.of_command(command, status, &section, access.is_here()).await?;
+                wish.of_command(&client, command, status, &section, access.is_here()).await?;
             warnings.tell(restored.warnings);
             has_links = restored.has_links;
             command.into()

@@ -32,7 +32,7 @@ pub(super) async fn send(
     {
         tree.add(folder, entry.map_err(unreadable)?.path())?;
     }
-    send_tree(global, folder, tree, section).await
+    send_tree(global, folder, tree, access, section).await
 }
 
 /// Copies these files of a folder to the cluster's store.
@@ -40,9 +40,11 @@ pub(super) async fn send_tree(
     global: &Global,
     folder: &Path,
     tree: Tree,
+    access: &Access,
     section: &StoreSection,
 ) -> Result<SourceId> {
-    let store = Store::open(section, &section.uri)?;
+    let prefix = access.connect().await?.store_prefix().await?;
+    let store = Store::open(section, &section.uri)?.for_project(&prefix);
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("  sending {bytes} of {total_bytes} ({eta})") {
         bar.set_style(style);

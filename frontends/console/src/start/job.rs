@@ -389,7 +389,13 @@ async fn repeat(visit: &Visit, wish: Wish<'_>) -> Result<(Spec, Vec<String>)> {
                 ..command.clone()
             };
             let (mut new, mut restored) = wish
-                .of_command(&shown, status, &visit.options.section, visit.is_on_one_host())
+                .of_command(
+                    &visit.client,
+                    &shown,
+                    status,
+                    &visit.options.section,
+                    visit.is_on_one_host(),
+                )
                 .await?;
             restored
                 .warnings

@@ -12,6 +12,7 @@ use api::config::StoreSection;
 use api::provenance::Git;
 use api::records::JobStatus;
 use api::spec::command::{CommandSpec, SourceId};
+use client::ClusterClient;
 use store::{Entry, Store, StoreError, Tree, save_source};
 
 use crate::error::{Error, Result};
@@ -31,6 +32,7 @@ pub struct Restored {
 /// Changes the source of a command if that is necessary. `original`: an id. `git`: that of the original, which becomes that
 /// of the rerun. `is_here`: whether the workers run on this machine.
 pub(super) async fn restore(
+    client: &ClusterClient,
     spec: &mut CommandSpec,
     original: &str,
     status: &JobStatus,
@@ -96,6 +98,7 @@ pub(super) async fn restore(
             *word = format!("./{name}");
         }
     }
+    let store = store.for_project(&client.store_prefix().await?);
     spec.source = Some(with_links(&store, code, &folder).await?);
     *git = former;
     let (names, has_links) = (some_of(&changed), folder.is_dir());

@@ -1,15 +1,16 @@
 //! Which keys of the store a caller without the cluster's token may read and write. All others are not offered.
 //!
-//! Sources and lists of packages are shared by all projects, and named after their content. Whoever knows such a name may read
-//! the object, and no listing tells the names of others.
+//! Sources and imported models have the [`prefix`] of their project. Clients of earlier releases send them without one, which
+//! only strict roles refuse.
 
 use api::caller::Role;
 use api::records::KIND_MODEL;
+use api::spec::prefix;
 use api::tracking::KIND_LOGGED_MODEL;
 use coordinator_core::Records;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Model};
-use coordinator_core::rights::{Action, Rights, project_of_outputs};
+use coordinator_core::rights::{Action, Rights, project_of_outputs, stored};
 use gate::{Pass, Refused};
 use store::buckets::is_path;
 
@@ -33,30 +34,91 @@ fn is_secret(text: &str) -> bool {
     text.len() >= NONCE_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether the command line writes such a key. The folders of the leader's imports have names that can be guessed.
-fn is_writable(key: &str, this_week: u64) -> bool {
+/// The prefix in a key that the command line writes, which may be empty. `None`: it writes no such key. The folders of the
+/// leader's imports have names that can be guessed.
+fn written_prefix(key: &str, this_week: u64) -> Option<&str> {
     // The garbage collection would never come to a later week.
     let is_week = |week: &str| week.parse().is_ok_and(|week: u64| week <= this_week + 1);
     match Vec::from_iter(key.split('/'))[..] {
-        ["source", week, "content", name] => is_week(week) && is_hash(name),
+        ["source", week, "content", name] => (is_week(week) && is_hash(name)).then_some(""),
+        ["source", week, own, "content", name] => {
+            (is_week(week) && is_secret(own) && is_hash(name)).then_some(own)
+        }
         ["source", week, "folders", name] => {
-            is_week(week) && name.strip_suffix(".json").is_some_and(is_hash)
+            let (own, hash) = prefix::split(name.strip_suffix(".json")?);
+            (is_week(week) && is_hash(hash)).then_some(own)
         }
         ["imported", folder, _, ..] => {
-            is_path(key) && folder.rsplit('-').next().is_some_and(is_secret)
+            let is_new = is_path(key) && folder.rsplit('-').next().is_some_and(is_secret);
+            is_new.then_some(prefix::split(folder).0)
         }
-        _ => false,
+        _ => None,
+    }
+}
+
+/// Whether objects without a prefix are closed to all but their projects.
+pub(super) fn is_strict(rights: &Rights) -> bool {
+    rights.are_roles_on && rights.are_roles_strict
+}
+
+/// Asks for a role in the project with this prefix.
+async fn allow_prefixed(pass: &Pass, key: &str, role: Role, found: &str) -> Result<(), Refused> {
+    let rule = |rights: &Rights, records: &Records| -> Result<(), Refused> {
+        let project = stored::project_of_prefix(records, found).unwrap_or_default();
+        Ok(rights.allow(records, Action::In(role, &project))?)
+    };
+    pass.decide(key, rule).await
+}
+
+/// Decides about a source folder or a list of packages. To others it seems to be missing.
+async fn allow_stored(
+    pass: &Pass,
+    key: &str,
+    has: impl Fn(&Records, &dyn Fn(&str) -> bool) -> bool,
+) -> Result<(), Refused> {
+    let rule = |rights: &Rights, records: &Records| -> Result<(), Refused> {
+        rights.allow(records, Action::Enter)?;
+        let is_own = has(records, &|project| rights.has(Role::Viewer, project));
+        is_own.then_some(()).ok_or_else(|| Refused::missing("object", key))
+    };
+    pass.decide(key, rule).await
+}
+
+async fn allow_writing(pass: &Pass, key: &str, found: &str) -> Result<(), Refused> {
+    if !found.is_empty() {
+        return allow_prefixed(pass, key, Role::Member, found).await;
+    }
+    pass.allow_changes().await?;
+    let has_nonce = key.split('/').nth(1).is_some_and(|folder| folder.contains('-'));
+    match has_nonce || !is_strict(pass.rights()) {
+        true => Ok(()),
+        false => Err(pass.refuse(
+            key,
+            "these files would belong to no project: choose one with --project, and use this release of `cluster`",
+        )),
     }
 }
 
 /// Decides about an operation. `key`: the prefix, if it lists.
 pub(super) async fn allow(pass: &Pass, operation: &str, key: &str) -> Result<(), Refused> {
     let parts = Vec::from_iter(key.strip_suffix('/').unwrap_or(key).split('/'));
+    let written = written_prefix(key, this_week());
     match (operation, &parts[..]) {
         ("GetObject" | "HeadObject", [MARK]) => Err(Refused::missing("object", MARK)),
+        // `stored.rs` decides about this content.
         ("ListObjectsV2", ["source", _, "content"])
-        | ("GetObject" | "HeadObject", ["source", _, "content" | "folders", _] | ["packages", _]) => {
-            pass.allow(Action::Enter).await
+        | ("GetObject" | "HeadObject", ["source", _, "content", _]) => pass.allow(Action::Enter).await,
+        ("ListObjectsV2", ["source", _, own, "content"])
+        | ("GetObject" | "HeadObject", ["source", _, own, "content", _]) => {
+            allow_prefixed(pass, key, Role::Viewer, own).await
+        }
+        ("GetObject" | "HeadObject", ["source", _, "folders", name]) => {
+            let digest = name.trim_end_matches(".json");
+            allow_stored(pass, key, |records, sees| stored::has_source(records, digest, sees)).await
+        }
+        ("GetObject" | "HeadObject", ["packages", name]) => {
+            let digest = name.trim_end_matches(".txt");
+            allow_stored(pass, key, |records, sees| stored::has_packages(records, digest, "", sees)).await
         }
         (
             "GetObject" | "HeadObject" | "ListObjectsV2",
@@ -65,7 +127,7 @@ pub(super) async fn allow(pass: &Pass, operation: &str, key: &str) -> Result<(),
         (
             "PutObject" | "CreateMultipartUpload" | "UploadPart" | "CompleteMultipartUpload" | "AbortMultipartUpload",
             _,
-        ) if is_writable(key, this_week()) => pass.allow_changes().await,
+        ) if written.is_some() => allow_writing(pass, key, written.unwrap_or_default()).await,
         _ => Err(pass.refuse(
             key,
             "this needs the store itself: run it on a host of the cluster, with --config cluster.toml",
@@ -127,6 +189,10 @@ mod tests {
         for (key, expected) in [
             ("source/9/content/HASH", true),
             ("source/10/folders/HASH.json", true),
+            ("source/9/OWN/content/HASH", true),
+            ("source/9/folders/OWNHASH.json", true),
+            ("imported/OWNHASH/model.json", true),
+            ("source/9/sent/content/HASH", false),
             ("source/11/content/HASH", false),
             ("source/9/content/train.py", false),
             ("source/9/sent/vision/HASH", false),
@@ -139,7 +205,10 @@ mod tests {
             ("audit/a/b", false),
             (MARK, false),
         ] {
-            assert_eq!(is_writable(&key.replace("HASH", &"a".repeat(64)), 9), expected, "{key}");
+            let full = key.replace("HASH", &"a".repeat(64)).replace("OWN", &"b".repeat(16));
+            assert_eq!(written_prefix(&full, 9).is_some(), expected, "{key}");
+            let has_prefix = written_prefix(&full, 9) == Some("b".repeat(16).as_str());
+            assert_eq!(has_prefix, key.contains("OWN"), "{key}");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Writes what a caller sends to the store. Workers read it with the cluster's rights, and projects share it, so nothing is
+//! Writes what a caller sends to the store. Workers read it with the cluster's rights, so nothing is
 //! believed: a hash in a key is computed again, a tree may name only content beside it, and a model's files never change.
 
+use api::spec::prefix;
 use axum::body::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use gate::Pass;
@@ -17,7 +18,7 @@ fn wrong(key: &str, problem: &str) -> StoreError {
     StoreError::Address(format!("`{key}` cannot be stored: {problem}"))
 }
 
-/// The folder that says which content of a week's sources a project has sent.
+/// The folder that says which content without a prefix a project has sent in a week.
 pub(super) fn sent(week: &str, pass: &Pass) -> String {
     format!("source/{week}/sent/{}", pass.rights().project())
 }
@@ -33,14 +34,19 @@ pub(super) async fn receive(
     let (folder, name) = key.rsplit_once('/').unwrap_or_default();
     let (above, kind) = folder.rsplit_once('/').unwrap_or_default();
     let (week, mut tree) = (above.strip_prefix("source/"), None);
+    let (own, named) = prefix::split(name.trim_end_matches(".json"));
     if matches!(kind, "content" | "folders") {
-        content = verified(key, name.trim_end_matches(".json"), content);
+        content = verified(key, named, content);
     }
     if kind == "folders" || name.starts_with("files-") {
         let json = whole(key, content).await?;
         let parsed: Tree =
             serde_json::from_slice(&json).map_err(|it| wrong(key, &it.to_string()))?;
-        let beside = format!("{}/content/", if week.is_some() { above } else { folder });
+        let beside = match week {
+            Some(_) if own.is_empty() => format!("{above}/content/"),
+            Some(_) => format!("{above}/{own}/content/"),
+            None => format!("{folder}/content/"),
+        };
         check(&parsed, &beside)
             .map_err(|path| wrong(key, &format!("it cannot list `{path:.80}` in this way")))?;
         (tree, content) = (Some(parsed), stream::iter([Ok(json)]).boxed());
@@ -66,7 +72,9 @@ pub(super) async fn receive(
         Ok(_) => content.try_for_each(|_| std::future::ready(Ok(()))).await?,
     }
     match kind {
-        "content" => store.put(&format!("{}/{name}", sent(week, pass)), Bytes::new()).await,
+        "content" if !week.contains('/') => {
+            store.put(&format!("{}/{name}", sent(week, pass)), Bytes::new()).await
+        }
         _ => Ok(()),
     }
 }

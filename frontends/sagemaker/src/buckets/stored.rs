@@ -3,17 +3,20 @@
 
 use std::time::SystemTime;
 
+use api::caller::Role;
 use api::random::random_hex;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::team;
+use coordinator_core::rights::stored::sources_of_week;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use gate::Pass;
 use s3s::dto::*;
 use s3s::{S3, S3Error, S3Request, S3Response, S3Result, s3_error};
 use store::objects::Content;
-use store::{ObjectInfo, Store, StoreError};
+use store::{ObjectInfo, Store, StoreError, Tree};
 
 use super::access::Visit;
-use super::layout::this_week;
+use super::layout::{is_strict, this_week};
 use super::listing::owner;
 use super::received::{receive, sent};
 
@@ -61,6 +64,31 @@ fn parts_of(id: &str) -> S3Result<String> {
         .ok_or_else(|| s3_error!(NoSuchUpload))
 }
 
+impl Stored {
+    /// With strict roles, the content of a source without a prefix is there only for the projects whose folders have it.
+    async fn check_content(&self, pass: &Pass, key: &str) -> S3Result<()> {
+        let (rights, parts) = (pass.rights().clone(), Vec::from_iter(key.split('/')));
+        let ["source", week, "content", _] = parts[..] else { return Ok(()) };
+        if rights.is_administrator || !is_strict(&rights) {
+            return Ok(());
+        }
+        let (records, week) = (pass.records(), week.parse().unwrap_or_default());
+        let search = move || {
+            let all = sources_of_week(&records, week, &|it| rights.has(Role::Viewer, it));
+            std::future::ready(records.sound().map(|()| all))
+        };
+        let found = store::off_runtime(search).await;
+        for id in found.map_err(|fault| s3_error!(ServiceUnavailable, "{fault}"))? {
+            match Tree::of_source(&self.0, &id).await {
+                Ok(tree) if tree.files().any(|(_, file)| file.key == key) => return Ok(()),
+                Err(error) if error.is_retryable() => return Err(failed(error)),
+                _ => {}
+            }
+        }
+        Err(s3_error!(NoSuchKey))
+    }
+}
+
 #[async_trait::async_trait]
 impl S3 for Stored {
     /// If the buckets are on a server: those that the cluster knows.
@@ -87,11 +115,11 @@ impl S3 for Stored {
         let visit = Visit::of(&request.extensions)?;
         let prefix = request.input.prefix.unwrap_or_default();
         let folder = prefix.trim_end_matches('/');
-        // Of the sources, a project sees only what it has sent itself.
+        // Of the sources without a prefix, a project sees only what it has sent itself.
         let listed = match folder.strip_prefix("source/").and_then(|it| it.strip_suffix("/content"))
         {
-            Some(week) => sent(week, visit.pass()?),
-            None => folder.to_owned(),
+            Some(week) if !week.contains('/') => sent(week, visit.pass()?),
+            _ => folder.to_owned(),
         };
         let found = self.0.list(&listed).await.map_err(failed)?;
         let object = |ObjectInfo { key, bytes }| Object {
@@ -109,6 +137,7 @@ impl S3 for Stored {
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
+        self.check_content(Visit::of(&request.extensions)?.pass()?, &request.input.key).await?;
         let bytes = self.0.size(&request.input.key).await.map_err(failed)?;
         let (content_length, last_modified) = (Some(bytes as i64), modified());
         Ok(S3Response::new(HeadObjectOutput {
@@ -120,6 +149,7 @@ impl S3 for Stored {
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
+        self.check_content(Visit::of(&request.extensions)?.pass()?, &request.input.key).await?;
         let object = self.0.open_object(&request.input.key).await.map_err(failed)?;
         let asked = request.input.range.map(|range| range.check(object.bytes)).transpose()?;
         let content_range = asked.as_ref().filter(|range| !range.is_empty());

@@ -302,7 +302,7 @@ fn visible(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// Refuses a link to a file of this host.
-fn check_links(folder: &Path, root: &Path) -> Result<()> {
+pub(super) fn check_links(folder: &Path, root: &Path) -> Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {

@@ -126,8 +126,10 @@ pub(super) fn program(
     let start = Start::of(&spec);
     let is_first = rank == Rank(0) && replica.is_none() && !is_joining;
     let prepared = is_first.then(|| folders.changes(task).join("prepared.json"));
-    let inquiry =
-        prepared.clone().map(|file| Inquiry::of_command(&spec, folder.as_deref(), file, is_only));
+    let project = tenancy.map(|it| it.reach.project.as_str());
+    let inquiry = prepared
+        .clone()
+        .map(|file| Inquiry::of_command(&spec, folder.as_deref(), file, is_only, project));
     let repeats = spec.origin.repeats.as_ref().filter(|_| spec.python.is_some());
     let former_packages = repeats.and_then(|repeats| repeats.packages.clone());
     let is_kept = tenancy.is_some() || network.is_some();

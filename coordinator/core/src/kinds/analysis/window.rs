@@ -40,10 +40,12 @@ pub struct Window {
     pub source: Source,
     /// The folder with the years of their labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
     /// Which of the files it gets.
     pub selects: Selects,
     /// The folder in a bucket for the manifests that list them.
+    #[serde(serialize_with = "api::spec::address::written")]
     pub manifests: String,
     /// The metric that gets the number of its violations. Its other numbers differ from it only by their names.
     pub metric: Metric,
@@ -54,8 +56,10 @@ pub struct Window {
 #[serde(default, deny_unknown_fields)]
 pub struct Source {
     /// `s3://BUCKET/PREFIX`.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// The folders below it that contain years, such as `ENDPOINT/VARIANT`.
+    #[serde(serialize_with = "api::spec::address::subfolder")]
     pub folders: BTreeSet<String>,
     /// Whether the files are manifests, which batch transforms leave.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -73,6 +77,7 @@ pub enum Selects {
         /// Where the last window has ended.
         cursor: Cursor,
         /// The folder in the store for the lists of files that were seen.
+        #[serde(serialize_with = "api::spec::address::subfolder")]
         folder: String,
         /// The request of a label is searched so far back.
         labels_within_ms: u64,
@@ -103,8 +108,10 @@ pub struct Gather {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub are_keys_optional: bool,
     /// The addresses in `s3://` of its channels that select by no rule, by their names. They must exist.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub channels: BTreeMap<String, String>,
     /// Where it publishes its results.
+    #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
 }
 

@@ -48,8 +48,10 @@ pub struct LabelingSpec {
     /// What people do.
     pub task: TaskType,
     /// The address of a manifest or a folder.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub data: String,
     /// The address of the folder in which a folder with the job's name gets the results.
+    #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
     /// The names of the classes. A label has the index of one.
     pub classes: Vec<String>,

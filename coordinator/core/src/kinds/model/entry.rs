@@ -33,6 +33,7 @@ pub struct About {
     pub stage: String,
     /// Where its files were when it was registered.
     #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// The id of the run that has made it.
     #[serde(skip_serializing_if = "String::is_empty")]

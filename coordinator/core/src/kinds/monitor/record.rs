@@ -25,6 +25,7 @@ pub struct MonitorSpec {
     pub input: Input,
     /// The folder to which labels are sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
     /// How long after its request a label can come.
     #[serde(default = "week")]
@@ -38,6 +39,7 @@ pub struct MonitorSpec {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asks_model: bool,
     /// The folder for the results of all monitors, which are in `ENDPOINT/MONITOR`.
+    #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
     /// A cron expression.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -39,6 +39,7 @@ pub struct OptimizationSpec {
     pub compilation: Option<Compilation>,
     /// The address of the requests with which it is verified.
     #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(serialize_with = "api::spec::address::read")]
     pub data: String,
     /// The column, key or array with the labels.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,6 +79,7 @@ pub struct Compilation {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selection: Option<Selection>,
     /// The address of the result.
+    #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
 }
 

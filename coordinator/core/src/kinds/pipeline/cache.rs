@@ -87,9 +87,6 @@ pub struct Lookup {
     pub is_fresh: bool,
     /// For results that expire.
     pub now_ms: u64,
-    /// Whose property files it may read. The leader fills it in while roles are on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<api::protocol::tenant::Tenant>,
 }
 
 /// A step whose result may be cached.

@@ -164,6 +164,7 @@ pub fn references(value: &Value) -> Result<Vec<Get>, String> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InFile {
     /// The address of the file.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// The way to the value.
     pub path: String,

@@ -192,7 +192,6 @@ impl<'a> Engine<'a> {
             outputs: definition.outputs.clone(),
             is_fresh: self.spec.is_fresh,
             now_ms: self.view.now.0,
-            tenant: None,
         };
         self.tasks.borrow_mut().push(LOOK_UP.task(name, &lookup));
     }

@@ -295,6 +295,7 @@ pub struct Inputs {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Data {
     /// Their address.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// How SageMaker reads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

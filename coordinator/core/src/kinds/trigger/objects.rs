@@ -29,6 +29,7 @@ const URI_BYTES_MAX: usize = 2_000;
 #[serde(deny_unknown_fields)]
 pub struct Objects {
     /// `file:///folder`, or `s3://bucket/prefix`.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// What their names end with.
     #[serde(default, skip_serializing_if = "String::is_empty")]

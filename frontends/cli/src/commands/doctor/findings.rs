@@ -108,6 +108,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         report.workers(team, &answering);
         report.tokens(team, &answering);
         report.buckets(team, &answering);
+        report.kernels(team, &answering);
         report.backups(team);
     }
     let mut all = report.0;
@@ -397,6 +398,21 @@ impl Report {
                 "it has the cluster's token, so its host can do everything, and cannot be revoked";
             let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
             self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
+        }
+    }
+
+    fn kernels(&mut self, team: &Team, answering: &[&Contact]) {
+        let lacks = |it: &&&Contact| it.hosts.iter().any(|host| host.lacks_landlock);
+        for contact in answering.iter().filter(lacks).filter(|_| team.are_roles_on) {
+            let detail = "its kernel has no Landlock, so the leader's tasks follow a link that appears while they run";
+            let advice = "use Linux 5.13 or later with `landlock` in `lsm=`, or let only people whom you trust with this host write to the folders of projects";
+            self.add(
+                Check::Secrets,
+                Warning,
+                &format!("coordinator {}", contact.node),
+                detail,
+                advice,
+            );
         }
     }
 

@@ -76,7 +76,7 @@ impl Many {
         } else if access.is_here() {
             program.shell = run::active_shell();
         }
-        let fact = models::store_files(section, files.path()).await?;
+        let fact = models::store_files(client, section, files.path()).await?;
         let fact = ModelFact { program: Some(program.into()), many: Some(prefix), ..fact };
         Ok(model::id(&client.register(name.clone(), "", fact).await?))
     }

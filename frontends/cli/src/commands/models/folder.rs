@@ -146,7 +146,7 @@ pub(super) async fn import(
     let Files { algorithm, fact } = match program {
         None => {
             serve::ModelFiles::read(folder)?;
-            import::store(&section, &name, folder).await?
+            import::store(client, &section, &name, folder).await?
         }
         Some(mut program) => {
             let token = access.token_file.canonicalize().unwrap_or_default();
@@ -158,7 +158,7 @@ pub(super) async fn import(
             }
             // The paths of this machine mean nothing on others.
             program.shell.retain(|_, _| access.is_here());
-            let fact = store_files(&section, folder).await?;
+            let fact = store_files(client, &section, folder).await?;
             let fact = ModelFact { program: Some(program.into()), ..fact };
             Files { algorithm: String::new(), fact }
         }
@@ -168,14 +168,16 @@ pub(super) async fn import(
     Ok(version)
 }
 
-/// Copies the files of a program to the store. The same files get the same key.
+/// Copies the files of a program to the store. Within a project, the same files get the same key.
 pub(in crate::commands) async fn store_files(
+    client: &ClusterClient,
     section: &StoreSection,
     folder: &Path,
 ) -> Result<ModelFact> {
     let mut tree = Tree::of_folder(folder)?;
     tree.identify(folder, "").await?;
     let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
-    let fact = store::import_model(&store, folder, keys::imported_model(&sha256)).await?;
+    let key = keys::imported_model(&format!("{}{sha256}", client.store_prefix().await?));
+    let fact = store::import_model(&store, folder, key).await?;
     Ok(ModelFact { sha256, ..fact })
 }

@@ -52,7 +52,7 @@ pub(super) async fn send(
     }
     let (files, bytes) = (output::count(tree.files().count(), "file"), output::bytes(tree.bytes()));
     let what = format!("{files} ({bytes}) from `{}`", output::cell(&folder.to_string_lossy()));
-    Ok(Some((source::send_tree(global, &folder, tree, section).await?, what)))
+    Ok(Some((source::send_tree(global, &folder, tree, access, section).await?, what)))
 }
 
 /// The current folder with its files. An error if it does not look like that of a project.

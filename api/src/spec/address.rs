@@ -1,0 +1,275 @@
+//! The addresses in a specification: all that it names outside of its own record.
+//!
+//! A field says what it holds with `#[serde(serialize_with = "api::spec::address::written")]` or another function of this module.
+//! That wraps its value in a type of serde, which leaves the JSON as it is. [`of`] collects the values of these types, however
+//! deep they are. `coordinator/core/tests/decisions/addresses.rs` finds a field that lacks its type.
+
+use serde::ser::{self, Serialize, Serializer};
+use serde_json::Error;
+
+use crate::protocol::command::Apply;
+use crate::provenance::Origin;
+
+/// Something that a specification names, and what the cluster does with it.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Address {
+    /// Objects or files that are read.
+    Read(String),
+    /// Objects or files that are written.
+    Written(String),
+    /// A path that is appended to another address.
+    Subfolder(String),
+    /// The folder of this host in which the buckets are.
+    Buckets(String),
+    /// The key of a model's folder in the store.
+    Model(String),
+    /// The digest of a source folder.
+    Source(String),
+    /// The list of packages of an earlier run.
+    Packages {
+        /// The id of that run.
+        run: String,
+        /// The digest of the list.
+        digest: String,
+    },
+    /// A feature group, as `GROUP` or `GROUP=FIELD`.
+    FeatureGroup(String),
+    /// A topic of asynchronous endpoints.
+    Topic(String),
+    /// A record that is created later. Only its kind knows its addresses.
+    Record(Apply),
+    /// A text without a type that may be an address, such as a hyperparameter or a part of a request of SageMaker's API.
+    Text(String),
+}
+
+macro_rules! types {
+    ($($function:ident $name:ident $text:literal)*) => {$(
+        const $name: &str = concat!("address::", stringify!($function));
+
+        #[doc = $text]
+        ///
+        /// # Errors
+        /// Those of the serializer.
+        pub fn $function<T: Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+            to.serialize_newtype_struct($name, value)
+        }
+    )*};
+}
+
+types! {
+    read READ "The texts in this field are [`Address::Read`]."
+    written WRITTEN "The texts in this field are [`Address::Written`]."
+    subfolder SUBFOLDER "The texts in this field are [`Address::Subfolder`]."
+    model MODEL "This field is an [`Address::Model`]."
+    feature_group FEATURE_GROUP "The texts in this field are [`Address::FeatureGroup`]."
+    topic TOPIC "The texts in this field are [`Address::Topic`]."
+    record RECORD "This field is an [`Address::Record`]."
+    origin ORIGIN "This field is an [`Origin`], which may have an [`Address::Packages`]."
+    for_program FOR_PROGRAM "Only a user's program reads this field, with its own rights."
+}
+
+const BUCKETS: &str = "address::buckets";
+const SOURCE: &str = "address::source";
+/// The types of fields of `api/job`, which cannot depend on this crate.
+const OF_JOB: [(&str, &str, &str); 5] = [
+    ("Channel", "uri", READ),
+    ("Output", "uri", WRITTEN),
+    ("Output", "folder", SUBFOLDER),
+    ("Selection", "buckets", BUCKETS),
+    ("SourceId", "digest", SOURCE),
+];
+
+/// All addresses in a value, in the order of its fields.
+///
+/// # Errors
+/// If it cannot be written as JSON either.
+pub fn of(value: &impl Serialize) -> Result<Vec<Address>, Error> {
+    let mut collector = Collector::default();
+    value.serialize(&mut collector)?;
+    Ok(collector.found)
+}
+
+#[derive(Default)]
+struct Collector {
+    found: Vec<Address>,
+    /// The type of the field that it is in; empty: that has none.
+    within: &'static str,
+}
+
+impl Collector {
+    fn typed<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
+        match name {
+            FOR_PROGRAM => Ok(()),
+            RECORD | ORIGIN => self.whole(name, &serde_json::to_vec(value)?),
+            _ => {
+                let outer = std::mem::replace(&mut self.within, name);
+                let result = value.serialize(&mut *self);
+                self.within = outer;
+                result
+            }
+        }
+    }
+
+    fn whole(&mut self, name: &str, json: &[u8]) -> Result<(), Error> {
+        if name == RECORD {
+            self.found.push(Address::Record(serde_json::from_slice(json)?));
+        } else if let Some(original) = serde_json::from_slice::<Origin>(json)?.repeats
+            && let Some(digest) = original.packages
+        {
+            self.found.push(Address::Packages { run: original.run, digest });
+        }
+        Ok(())
+    }
+}
+
+/// The methods for values that have no text.
+macro_rules! skip {
+    ($($method:ident($($argument:ty),*))*) => {$(
+        fn $method(self, $(_: $argument),*) -> Result<(), Error> {
+            Ok(())
+        }
+    )*};
+}
+
+/// Those that begin a value with parts.
+macro_rules! enter {
+    ($($method:ident($($argument:ty),*))*) => {$(
+        fn $method(self, $(_: $argument),*) -> Result<Self, Error> {
+            Ok(self)
+        }
+    )*};
+}
+
+impl<'a> Serializer for &'a mut Collector {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Fields<'a>;
+    type SerializeStructVariant = Self;
+
+    skip! {
+        serialize_bool(bool) serialize_char(char) serialize_f32(f32) serialize_f64(f64) serialize_bytes(&[u8])
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_none() serialize_unit() serialize_unit_struct(&'static str)
+        serialize_unit_variant(&'static str, u32, &'static str)
+    }
+
+    enter! {
+        serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
+        serialize_tuple_struct(&'static str, usize)
+        serialize_tuple_variant(&'static str, u32, &'static str, usize)
+        serialize_struct_variant(&'static str, u32, &'static str, usize)
+    }
+
+    fn serialize_str(self, text: &str) -> Result<(), Error> {
+        let address = match self.within {
+            READ => Address::Read,
+            WRITTEN => Address::Written,
+            SUBFOLDER => Address::Subfolder,
+            BUCKETS => Address::Buckets,
+            MODEL => Address::Model,
+            SOURCE => Address::Source,
+            FEATURE_GROUP => Address::FeatureGroup,
+            TOPIC => Address::Topic,
+            // In quotes, the colon of a scheme can be escaped.
+            _ if text.contains([':', '"']) => Address::Text,
+            _ => return Ok(()),
+        };
+        self.found.push(address(text.to_owned()));
+        Ok(())
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        value: &T,
+    ) -> Result<(), Error> {
+        if name.starts_with("address::") { self.typed(name, value) } else { value.serialize(self) }
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        value: &T,
+    ) -> Result<(), Error> {
+        value.serialize(self)
+    }
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields<'a>, Error> {
+        Ok(Fields { collector: self, name })
+    }
+}
+
+/// The traits for the parts of a value.
+macro_rules! parts {
+    ($($name:ident $method:ident($($key:ty)?))*) => {$(
+        impl ser::$name for &mut Collector {
+            type Ok = ();
+            type Error = Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? value: &T) -> Result<(), Error> {
+                value.serialize(&mut **self)
+            }
+
+            skip!(end());
+        }
+    )*};
+}
+
+parts! {
+    SerializeSeq serialize_element()
+    SerializeTuple serialize_element()
+    SerializeTupleStruct serialize_field()
+    SerializeTupleVariant serialize_field()
+    SerializeStructVariant serialize_field(&'static str)
+}
+
+impl ser::SerializeMap for &mut Collector {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, _: &T) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(&mut **self)
+    }
+
+    skip!(end());
+}
+
+/// The fields of the struct with this name.
+struct Fields<'a> {
+    collector: &'a mut Collector,
+    name: &'static str,
+}
+
+impl ser::SerializeStruct for Fields<'_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(
+        &mut self,
+        key: &'static str,
+        value: &T,
+    ) -> Result<(), Error> {
+        match OF_JOB.iter().find(|(name, field, _)| (*name, *field) == (self.name, key)) {
+            Some(&(.., name)) => self.collector.typed(name, value),
+            None => value.serialize(&mut *self.collector),
+        }
+    }
+
+    skip!(end());
+}
