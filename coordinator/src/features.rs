@@ -61,7 +61,13 @@ pub(crate) async fn answer_call(
     request: pb::FeaturesRequest,
 ) -> Result<pb::ExecuteReply, Status> {
     let rights = entrance.rights(caller, "features")?;
-    let (group, request) = (request.group, parse::<Request>(request.json).await?);
+    let (mut group, request) = (request.group, parse::<Request>(request.json).await?);
+    let name = coordinator_core::kinds::feature_group::name_of(&group);
+    match rights.id_of(&entrance.raft.records(), "feature-group", name.as_str()) {
+        Ok(id) if id != name.as_str() => group = id,
+        Ok(_) => {}
+        Err(refusal) => return Err(crate::rpc::status::refused(refusal)),
+    }
     entrance.allow_features(&rights, &group, &request)?;
     answer(leadership, &group, request).await
 }

@@ -23,7 +23,8 @@ pub struct HttpSection {
     /// Port at which browsers reach notebooks and labeling jobs, on the address of `listen`; 0: the port of `listen`
     /// plus 5. If it is taken, a free one is used.
     pub apps_port: u16,
-    /// The address under which a proxy offers that port, such as `https://apps.example.org`; empty: there is no proxy.
+    /// The address under which browsers reach that port; empty: the host of the console. With `*`, as in
+    /// `https://*.apps.example.org:7085`, each app gets a host name of its own.
     pub apps_url: String,
 }
 
@@ -33,10 +34,12 @@ impl HttpSection {
         let url = self.apps_url.trim_end_matches('/');
         let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         let is_legal = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
-        let is_origin = host.is_some_and(|host| host.chars().all(is_legal));
+        let is_origin = host
+            .map(|host| host.strip_prefix("*.").unwrap_or(host))
+            .is_some_and(|host| host.chars().all(is_legal));
         (!self.apps_url.is_empty() && !is_origin).then(|| {
             format!(
-                "http.apps_url = {:?}: expected an address without a path, such as \"https://apps.example.org\"",
+                "http.apps_url = {:?}: expected an address without a path, such as \"https://*.apps.example.org\"",
                 self.apps_url
             )
         })

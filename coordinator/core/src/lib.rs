@@ -23,6 +23,7 @@ mod decision;
 mod draft;
 pub mod filter;
 pub mod flight;
+pub mod full_name;
 pub mod hub_tokens;
 pub mod kinds;
 pub mod leader;

@@ -5,6 +5,8 @@
 //! task or stored object is taken for another workload's. For this reason a name that ends with a number is
 //! never an id itself, and a name's record is never deleted.
 
+mod projects;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -18,8 +20,12 @@ use api::tracking::{KIND_EXPERIMENT, KIND_RUN};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+pub(crate) use self::projects::{
+    claim, claim_own, claim_title, is_per_project, kin, owner, with_full_name,
+};
 use crate::decision::Refusal;
 use crate::draft::Draft;
+use crate::full_name;
 use crate::kinds::pipeline::record::KIND_PIPELINE_COPY;
 use crate::kinds::team::Key;
 use crate::kinds::{Kind, experiment, model_group, run};
@@ -39,8 +45,15 @@ pub fn find(records: &Records, kind: &str, text: &str) -> Result<RecordKey, Refu
     found.ok_or_else(|| Refusal::NotFound(miss(records, kind, text).text))
 }
 
-/// The same without a word on what there is instead.
+/// The same without a word on what there is instead. Among the records of one project, a name also means its full name.
 pub fn locate(records: &Records, kind: &str, text: &str) -> Option<RecordKey> {
+    exactly(records, kind, text).or_else(|| {
+        let project = records.only_project().filter(|_| is_per_project(kind))?;
+        exactly(records, kind, &full_name::other(kind, text, project)?)
+    })
+}
+
+fn exactly(records: &Records, kind: &str, text: &str) -> Option<RecordKey> {
     let id = match kind {
         KIND_MODEL => model(records, text),
         _ if Spec::KINDS.contains(&kind) => {
@@ -277,6 +290,9 @@ pub fn miss(records: &Records, kind: &str, text: &str) -> Miss {
         .map(|key| key.id.as_str())
         .map(|id| if kind == KIND_MODEL { id.split(':').next().unwrap_or(id) } else { id })
         .collect();
+    if let Some(project) = records.only_project() {
+        known = known.into_iter().map(|name| full_name::short(name, project)).collect();
+    }
     known.sort_unstable();
     known.dedup();
     match nearest(&text, &known) {

@@ -4,6 +4,7 @@
 
 mod address;
 mod commands;
+mod meaning;
 mod references;
 pub mod stored;
 
@@ -22,10 +23,12 @@ use serde::{Deserialize, Serialize};
 
 pub use self::address::{project_of_address, project_of_outputs};
 pub(crate) use self::commands::{check_name, check_step};
+pub use self::meaning::Meaning;
 pub use self::references::{REFUSE, check_address};
 pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;
+use crate::full_name;
 use crate::kinds::backup::BackupSchedule;
 pub use crate::kinds::team::are_on;
 use crate::kinds::team::{self, Key, Places, Project, Roles, User, UserSpec};
@@ -170,7 +173,16 @@ impl Rights {
         let user = team::read::<User>(records, &key.user).ok_or_else(|| gone("has no user"))?;
         self.take_roles(user.spec);
         (self.caller.user, self.rate, self.expires_ms) = (key.user, key.rate, key.expires_ms);
-        if let Some(endpoint) = key.endpoint {
+        if let Some(mut endpoint) = key.endpoint {
+            let only = self
+                .roles
+                .keys()
+                .next()
+                .filter(|_| self.roles.len() == 1 && !self.is_administrator);
+            if let Some(project) = key.project.as_ref().or(only) {
+                let id = full_name::live(records, KIND_ENDPOINT, endpoint.as_str(), project);
+                endpoint = id.parse().unwrap_or(endpoint);
+            }
             // While there is no such endpoint, there is nothing to call.
             if let Some(found) = records.get_live(KIND_ENDPOINT, endpoint.as_str()) {
                 let is_of =
@@ -349,6 +361,9 @@ impl Rights {
 
     /// Confines a list to what it may read, and to the project that it has chosen.
     pub fn narrow(&self, query: &mut Query) {
+        if let Some(project) = self.only_project() {
+            query.filter.iter_mut().for_each(|condition| full_name::widen(condition, project));
+        }
         let own = || Vec::from_iter(self.roles.keys().map(String::as_str));
         let mut projects = match self.caller.project.as_str() {
             "" if self.is_administrator => return,

@@ -7,7 +7,7 @@ use api::caller::{Caller, Role};
 use api::lock;
 use api::records::{KIND_ENDPOINT, KIND_REPLICAS};
 use coordinator_core::rights::{Action, Rights};
-use coordinator_core::{Records, Refusal, find};
+use coordinator_core::{Records, Refusal, find, full_name};
 
 use crate::gate::{Gate, Granted, project_of_target};
 use crate::refused::Refused;
@@ -80,6 +80,21 @@ impl Pass {
             Ok(rights.allow(records, Action::In(Role::Member, project))?)
         };
         self.decide("", rule).await
+    }
+
+    /// The id of the endpoint that the caller means by a name.
+    pub fn endpoint_named(&self, name: &str) -> Result<String, Refused> {
+        let (rights, records) = (self.rights(), self.records());
+        if records.live(KIND_ENDPOINT, &format!("{name}{}", full_name::MARK)).next().is_none() {
+            return Ok(name.to_owned());
+        }
+        if rights.endpoint.is_some() {
+            return Ok(rights.addressed(&records, KIND_ENDPOINT, name));
+        }
+        rights.id_of(&records.live_only(), KIND_ENDPOINT, name).map_err(|refusal| match refusal {
+            Refusal::NotFound(_) => Refused::missing("endpoint", name),
+            other => Refused::forbidden(other.to_string()),
+        })
     }
 
     /// Decides about a call of an endpoint. `input`: the address of an object that the model is to get.

@@ -8,12 +8,13 @@ use std::time::Duration;
 use api::lock;
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, Phase, ReplicasRecord};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::endpoint::{EndpointRecord, VariantState};
 use coordinator_core::kinds::feature_group::{FeatureGroup, FeatureGroupRecord, name_of};
 use coordinator_core::rights::are_on;
-use coordinator_core::{Records, Versioned, locate, miss};
+use coordinator_core::{Records, Versioned, full_name, locate, miss};
 use futures::future::BoxFuture;
 use gate::Gate;
 use gateway::{Choice, Completion, Demands, Directory, Lookup, Replica, Scaled, Shown};
@@ -218,6 +219,10 @@ impl Directory for Endpoints {
         Box::pin(guard::check(&self.gate, head, shown))
     }
 
+    fn meant(&self, uri: &Uri, headers: &HeaderMap) -> Option<Uri> {
+        guard::meant(&self.gate, uri, headers)
+    }
+
     fn changed(&self) -> BoxFuture<'static, ()> {
         let mut applied = self.raft.borrow().watch_applied();
         Box::pin(async move {
@@ -255,7 +260,8 @@ impl Directory for Endpoints {
             let source = |text: &String| {
                 let (name, key) = text.split_once('=').unzip();
                 let name = name.unwrap_or(text);
-                let id = name_of(name);
+                let (all, project) = (records.all(), endpoint.project());
+                let id = full_name::live(all, FeatureGroup::NAME, name_of(name).as_str(), project);
                 let found = records.all().get_live(FeatureGroup::NAME, id.as_str());
                 let group = found.and_then(|found| self.groups.get(id.as_str(), found).ok());
                 // The group may have been deleted, and its name taken by another project.

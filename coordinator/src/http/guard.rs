@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use api::caller::{Caller, Front, Proof, Role};
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::Response;
-use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{FeatureGroup, name_of};
 use coordinator_core::rights::{Action, Rights};
+use coordinator_core::{Millis, Records, full_name};
 use gate::{Gate, Pass, Refused, Source};
 use gateway::{Fault, Shown, Trusted, bearer, refuse, retry_later, unauthorized};
 use store::Credential;
@@ -40,6 +40,24 @@ impl Source for Newest {
     fn is_cut_off(&self) -> bool {
         self.0.borrow().is_cut_off()
     }
+}
+
+/// The address with the full name, if the key's project has an endpoint or a feature group whose name another one has.
+/// The rights are checked afterwards, for the address that is returned.
+pub(super) fn meant(gate: &Gate, uri: &Uri, headers: &HeaderMap) -> Option<Uri> {
+    let (first, rest) = uri.path_and_query()?.as_str().strip_prefix('/')?.split_once('/')?;
+    let (name, rest) = rest.split_once('/')?;
+    let key = bearer(headers).filter(|text| Credential::parse(text).is_some())?;
+    let (kind, name) = match first {
+        "endpoints" => (api::records::KIND_ENDPOINT, name.to_owned()),
+        "features" if !name.contains('%') => (FeatureGroup::NAME, name_of(name).to_string()),
+        _ => return None,
+    };
+    let records = gate.records();
+    records.live(kind, &format!("{name}{}", full_name::MARK)).next()?;
+    let rights = Rights::of(&records, &gate.identify(key)?, Millis(api::now_ms())).ok()?;
+    let id = Some(rights.addressed(&records, kind, &name)).filter(|id| *id != name)?;
+    format!("/{first}/{id}/{rest}").parse().ok()
 }
 
 /// The refusal of a request, if there is one.

@@ -31,6 +31,7 @@ use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
 use crate::rpc::peers::Peers;
 use crate::rpc::renewal::Renewal;
 use crate::rpc::reply::{find, find_any, listed, recorded, to_json};
+use crate::rpc::short_names::shorten;
 use crate::rpc::status::refused;
 
 /// Longest request id.
@@ -76,9 +77,11 @@ impl Commands {
         }
         let rights = entrance.rights(&caller, what)?;
         // Before anything is done for it. The leader decides about changes again, with what is not committed yet.
-        let project = match rights.allow_command(&records, &command) {
+        let mut resolved = command.clone();
+        rights.resolve(&records, &mut resolved).map_err(refused)?;
+        let project = match rights.allow_command(&records, &resolved) {
             Err(Refusal::Denied(denied)) => {
-                return Err(entrance.refuse(&rights.caller, what, &target(&command), denied));
+                return Err(entrance.refuse(&rights.caller, what, &target(&resolved), denied));
             }
             allowed => allowed.unwrap_or_else(|_| rights.project().to_owned()),
         };
@@ -106,9 +109,15 @@ impl Commands {
             }
             Command::Query(query) => {
                 leadership.journal.prepare_list(&leadership, &query.kinds).await?;
-                let mut query = query.clone();
-                rights.narrow(&mut query);
-                return reply(self.index.page(&self.raft, &query).await);
+                let (mut query, mut own) = (query.clone(), rights.clone());
+                if let Some(project) =
+                    rights.project_of_filter(&records, &query).map_err(refused)?
+                {
+                    own.caller.project = project;
+                }
+                own.narrow(&mut query);
+                let page = self.index.page(&self.raft, &query).await;
+                return reply(page.map(|page| shorten(&rights, page)));
             }
             Command::Audit { request } => {
                 // A follower asks every second, which would keep repeated events from being combined.
@@ -176,7 +185,12 @@ impl Commands {
                 return reply(to_json(&workers));
             }
             Command::Flight { job, generation, stacks } => {
-                let key = entrance.find(&rights, what, |records| job_key(records, job))?;
+                let key = entrance.find(
+                    &rights,
+                    what,
+                    (&[KIND_JOB, KIND_COMMAND][..], job.as_str()),
+                    |records| job_key(records, job),
+                )?;
                 return self
                     .flight(&leadership, &format!("@{}", key.id), *generation, *stacks)
                     .await;
@@ -193,7 +207,8 @@ impl Commands {
             _ => Vec::new(),
         };
         let answer = leadership.request(rights.caller.clone(), command, request_id).await?;
-        Ok(pb::ExecuteReply { json: entrance.answer(&rights, what, makes_key, answer)?, notices })
+        let json = shorten(&rights, entrance.answer(&rights, what, makes_key, answer)?);
+        Ok(pb::ExecuteReply { json, notices })
     }
 
     /// Only the index knows whether archived records belong to a project.
@@ -226,7 +241,7 @@ impl Commands {
         id: &str,
     ) -> Result<pb::ExecuteReply, Status> {
         let records = self.raft.records();
-        let key = entrance.find(rights, "get", |records| match kind {
+        let key = entrance.find(rights, "get", (&[kind][..], id), |records| match kind {
             KIND_WORKLOAD => Ok(find_any(records, id)?.0),
             KIND_ANY_RUN => run::find(records, id).map_err(refused),
             _ => find(records, kind, id),
@@ -237,7 +252,7 @@ impl Commands {
             let inherited = run::is_in_discarded(&records, &found.json);
             answer.is_discarded = inherited.map_err(refused)?;
         }
-        reply(to_json(&answer))
+        reply(to_json(&answer).map(|json| shorten(rights, json)))
     }
 
     async fn flight(

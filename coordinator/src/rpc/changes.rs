@@ -104,6 +104,7 @@ impl Watcher {
                 }
                 let record = found.as_ref().map(recorded).transpose()?.map(|it| it.record);
                 let change = to_json(&Change { kind: key.kind, id: key.id, record })?;
+                let change = super::short_names::shorten(&rights, change);
                 bytes += change.len();
                 json.push(change);
             }

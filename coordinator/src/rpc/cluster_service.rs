@@ -12,6 +12,7 @@ use api::records::{KIND_ENDPOINT, KIND_JOB, ReplicasSpec};
 use api::units::Span;
 use api::{Generation, JobSpec, pb};
 use coordinator_core::rights::{Action, Rights, project_of_workload};
+use coordinator_core::{Refusal, full_name};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -49,9 +50,11 @@ impl ClusterService {
     /// Checks that a caller may read the workload with this name, and replaces the name by its id.
     fn workload(&self, caller: &Caller, what: &str, name: &mut String) -> Result<Rights, Status> {
         let rights = self.entrance.rights(caller, what)?;
-        if !rights.is_administrator {
-            let key =
-                self.entrance.find(&rights, what, |records| Ok(find_any(records, name)?.0))?;
+        if !rights.is_administrator || !name.starts_with('@') {
+            let named = (&[api::records::KIND_WORKLOAD][..], name.as_str());
+            let key = self
+                .entrance
+                .find(&rights, what, named, |records| Ok(find_any(records, name)?.0))?;
             *name = format!("@{}", key.id);
         }
         Ok(rights)
@@ -179,9 +182,19 @@ impl Cluster for ClusterService {
 
     async fn changes(&self, request: Request<pb::ChangesRequest>) -> Reply<Self::ChangesStream> {
         let caller = caller(&request)?;
-        let here = async |leadership: Leadership, request: pb::ChangesRequest| {
+        let here = async |leadership: Leadership, mut request: pb::ChangesRequest| {
             let (raft, index) = (self.commands.raft.clone(), self.commands.index.clone());
             let (rights, records) = (self.entrance.rights(&caller, "changes")?, raft.records());
+            if let ([kind], Some(id)) = (&request.kinds[..], &mut request.id)
+                && !api::Spec::KINDS.contains(&kind.as_str())
+            {
+                *id = match rights.id_of(&records, kind, id) {
+                    // The caller's own record would get this one.
+                    Err(Refusal::NotFound(_)) => full_name::of(kind, id, rights.project()),
+                    Ok(found) if found.contains(full_name::MARK) => found,
+                    found => found.map(|_| id.clone()).map_err(super::status::refused)?,
+                };
+            }
             for (kind, id) in request.kinds.iter().zip(request.id.iter().cycle()) {
                 if !rights.is_administrator && records.get(kind, id).is_some() {
                     self.entrance.allow(

@@ -18,7 +18,7 @@ use axum::extract::ConnectInfo;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{FeatureGroup, Request as Asked, name_of};
 use coordinator_core::kinds::team::Key;
-use coordinator_core::rights::{Action, Denied, Rights};
+use coordinator_core::rights::{Action, Denied, Meaning, Rights};
 use coordinator_core::{Millis, RecordKey, Records};
 use futures::{Stream, StreamExt};
 use gateway::Certified;
@@ -151,10 +151,19 @@ impl Entrance {
         &self,
         rights: &Rights,
         what: &str,
+        (kinds, name): (&[&str], &str),
         find: impl Fn(&Records) -> Result<RecordKey, Status>,
     ) -> Result<RecordKey, Status> {
         let records = self.raft.records();
-        let key = match find(&rights.readable(&records)) {
+        let own = match rights.meaning(&records, kinds, name).map_err(refused)? {
+            Meaning::In(project) => records.of_project(&project),
+            // Clients ask before they create a record.
+            Meaning::Foreign(text) if what == "get" || find(&rights.readable(&records)).is_ok() => {
+                return Err(Status::not_found(text));
+            }
+            Meaning::Foreign(_) | Meaning::Plain => rights.readable(&records),
+        };
+        let key = match find(&own) {
             Err(missing) if missing.code() == Code::NotFound && !rights.is_administrator => {
                 find(&records).map_err(|_| missing)?
             }

@@ -8,9 +8,10 @@ use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_REPLICAS, Workload, noun};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::KIND_RUN;
 use api::{Name, Spec, pb};
+use coordinator_core::full_name::same;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::run::Outside;
-use coordinator_core::rights::{Action, Rights};
+use coordinator_core::rights::{Action, Meaning, Rights};
 use coordinator_core::{Records, locate, miss};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use history::curves::{CurveError, Run, Selection, Source, send_run};
@@ -46,8 +47,21 @@ impl Reader<'_> {
         // The chosen project narrows only lists.
         let mut own = rights.clone();
         own.caller.project.clear();
+        let kinds = kind.map_or(KINDS.to_vec(), |kind| vec![kind]);
+        let meaning = rights.meaning(&commands.raft.records(), &kinds, name).map_err(refused)?;
+        let project = match &meaning {
+            Meaning::In(project) => Some(project.as_str()),
+            // A run of its own may have the name as its title.
+            Meaning::Foreign(_) => rights.only_project(),
+            Meaning::Plain => None,
+        };
+        if let Some(project) = project {
+            own.roles = [(project.to_owned(), Role::Viewer)].into();
+            own.is_administrator = false;
+        }
+        let may_be_any = meaning == Meaning::Plain && !rights.is_administrator;
         let found = match find(commands, &own, kind, name).await {
-            Err(missing) if missing.code() == tonic::Code::NotFound && !rights.is_administrator => {
+            Err(missing) if missing.code() == tonic::Code::NotFound && may_be_any => {
                 let all = Rights { is_administrator: true, ..Rights::default() };
                 find(commands, &all, kind, name).await.map_err(|_| missing)?
             }
@@ -254,11 +268,14 @@ fn run_of(name: &str, workloads: Vec<Workload<Spec>>) -> (Run, Vec<Source>) {
     if let Some(one) = workloads.iter().max_by_key(|one| !one.status.phase.is_terminal()) {
         (run.kind, run.state) = (noun(one.spec.kind()).to_owned(), one.status.phase);
         (run.name, run.id) = match &one.parent {
-            Some(parent) if parent.kind == KIND_ENDPOINT && parent.id == name => {
+            Some(parent) if parent.kind == KIND_ENDPOINT && same(&parent.id, name) => {
                 (name.to_owned(), name.to_owned())
             }
             _ => (one.name.to_string(), one.id.to_string()),
         };
+    }
+    if same(&run.name, name) {
+        run.name = name.to_owned();
     }
     run.label = if run.name == name { name } else { &run.id }.to_owned();
     let source = |one: Workload<Spec>| {

@@ -17,6 +17,7 @@ pub(crate) mod reply;
 pub(crate) mod server;
 pub(crate) mod session;
 pub(crate) mod session_handle;
+pub(crate) mod short_names;
 pub(crate) mod status;
 pub(crate) mod token;
 mod token_workers;

@@ -110,7 +110,10 @@ impl Authority {
         };
         let mut is_complete = keeps && section.certificate.exists() && section.key.exists();
         for name in names {
-            let parsed = ServerName::try_from(name.as_str());
+            // A wildcard is checked by one of the names that it stands for.
+            let parsed = ServerName::try_from(
+                name.strip_prefix("*.").map_or(name.clone(), |it| format!("any.{it}")),
+            );
             let parsed = parsed.or_usage(format!("`{name}` is no DNS name and no IP address"))?;
             is_complete = is_complete && is_valid_for(&section.certificate, &parsed);
         }

@@ -151,7 +151,8 @@ pub async fn next_reason(client: &ClusterClient, name: &str) -> Waiting {
         tokio::time::sleep(WAITS_INTERVAL).await;
         let waiting = client.queue().await.unwrap_or_default().waiting;
         let is_meant = |it: &Waiting| {
-            it.name.as_str() == name || it.id.as_str() == name.trim_start_matches('@')
+            coordinator_core::full_name::same(&it.name, name)
+                || it.id.as_str() == name.trim_start_matches('@')
         };
         if let Some(found) = waiting.into_iter().find(is_meant) {
             return found;

@@ -34,6 +34,8 @@ pub fn start(
     };
     // It connects later: the coordinator of this process has not started yet.
     let client = ClusterClient::with_keys(coordinators, &config.tls, keys)?;
+    // Its own requests name records by their ids.
+    let client = client.as_caller(client.caller().clone().at(api::caller::Front::Cluster, None));
     let live = keys.clone();
     let spawn: Spawn =
         Arc::new(move |task| Box::pin(Host { token: live.token(), ..host.clone() }.run(task)));
@@ -51,8 +53,9 @@ pub fn start(
     let apps_url = config.http.apps_url.trim_end_matches('/');
     let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
     let urls = [apps_url, config.openid.console_url.trim_end_matches('/')].into_iter();
-    let hosts =
-        hosts.chain(urls.filter_map(|url| Some(url.split_once("://")?.1.to_owned()))).collect();
+    let hosts = hosts
+        .chain(urls.filter_map(|url| Some(url.split_once("://")?.1.replace("*.", ""))))
+        .collect();
     let apps = Arc::new(Apps::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
     let openid = config.openid.clone();

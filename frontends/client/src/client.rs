@@ -179,7 +179,9 @@ impl ClusterClient {
         let mut all: Vec<RecordOf<Model>> =
             self.records(KIND_MODEL, Vec::from_iter(filter)).await?;
         // A filter compares names such as `1` and `01` as numbers.
-        all.retain(|one| name.is_none_or(|name| one.name == *name));
+        all.retain(|one| {
+            name.is_none_or(|name| coordinator_core::full_name::same(&one.name, name))
+        });
         all.sort_by_cached_key(model::id);
         Ok(all)
     }

@@ -27,7 +27,16 @@ impl ClusterClient {
         let filter = vec![Condition::new("title", Operator::Equal, title)];
         let found = self.records::<Group>(ModelGroup::NAME, filter).await?;
         // A filter compares titles such as `1` and `01` as numbers.
-        Ok(found.into_iter().find(|group| group.spec.title == title))
+        let mut found = Vec::from_iter(found.into_iter().filter(|it| it.spec.title == title));
+        if found.len() > 1 {
+            let projects = Vec::from_iter(found.iter().map(|it| format!("`{}`", it.project())));
+            return Err(ClientError::Conflict(format!(
+                "the model-group `{:.80}` exists in several projects ({}): choose one with --project",
+                title.escape_debug().to_string(),
+                projects.join(", ")
+            )));
+        }
+        Ok(found.pop())
     }
 
     /// The group of the versions with this name.

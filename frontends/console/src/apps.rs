@@ -4,6 +4,7 @@
 
 mod entry;
 mod headers;
+mod origin;
 mod port;
 
 use std::collections::HashMap;

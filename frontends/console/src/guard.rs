@@ -58,7 +58,8 @@ pub(crate) fn refusal(hosts: &[String], request: &Request) -> Option<String> {
     mistake(hosts, host(request), origin, is_reading)
 }
 
-fn name_of(authority: &str) -> Option<String> {
+/// The host in an authority, without its port.
+pub(crate) fn name_of(authority: &str) -> Option<String> {
     let parsed: Authority = authority.parse().ok().filter(|_| !authority.contains('@'))?;
     Some(parsed.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase())
 }

@@ -5,6 +5,7 @@ use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::{IntoResponse, Response};
+use coordinator_core::full_name::MARK;
 use gateway::{Encrypted, RequestId};
 use serde_json::Value;
 
@@ -21,6 +22,9 @@ use crate::{identity, logs, metrics, operations, rights, runtime, scaling, sizes
 const REQUEST_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
 /// Largest request besides those for S3.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
+
+/// How the keys of names and ARNs end.
+const NAMES: [&str; 4] = ["Name", "Arn", "ARN", "ResourceId"];
 
 type Services = (Api, S3Front);
 
@@ -47,19 +51,20 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
             Some(_) => runtime::read(body).await?,
             None => to_bytes(body, REQUEST_BYTES_MAX).await.map_err(unread)?,
         };
-        let (scope, pass) = rights::admit(&api.options, &head, &body).await?;
+        let (scope, pass, full_name) = rights::admit(&api.options, &head, &body).await?;
         let (api, user) = (api.with_pass(&pass), pass.caller().user.clone());
         let region = scope.region.to_owned();
+        let json = |reply: &Value| json(reply, pass.rights().only_project());
         let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let scheme = head.extensions.get::<Encrypted>().map_or("http", |_| "https");
         let url = format!("{scheme}://{}", host.unwrap_or_default());
         let caller = Caller { user, region, url, asks: asks(&head.headers) };
         if let Some(endpoint) = runtime::endpoint_of(head.uri.path()) {
-            let endpoint = endpoint.to_owned();
+            let endpoint = full_name.unwrap_or_else(|| endpoint.to_owned());
             return runtime::invoke(&caller, &endpoint, head, body).await;
         }
         if let Some(endpoint) = asynchronous::endpoint_of(head.uri.path()) {
-            let endpoint = endpoint.to_owned();
+            let endpoint = full_name.unwrap_or_else(|| endpoint.to_owned());
             return asynchronous::invoke(&caller, &pass, &endpoint, head, body).await;
         }
         if let Some(operation) = points::operation_at(head.uri.path()) {
@@ -147,7 +152,27 @@ fn parse(headers: &HeaderMap, body: &[u8]) -> Result<(String, Value)> {
     Ok((operation.to_owned(), request))
 }
 
-fn json(reply: &Value) -> Response {
+/// `project`: the caller's only one, in which names and ARNs need not be full names.
+fn json(reply: &Value, project: Option<&str>) -> Response {
+    let mut text = reply.to_string();
+    if let Some(end) = project.map(|it| format!("{MARK}{it}")).filter(|end| text.contains(end)) {
+        let mut reply = reply.clone();
+        shorten("", &mut reply, &end);
+        text = reply.to_string();
+    }
     let content_type = [(header::CONTENT_TYPE, "application/x-amz-json-1.1")];
-    (content_type, reply.to_string()).into_response()
+    (content_type, text).into_response()
+}
+
+/// Removes the `end` of full names from the members that hold names and ARNs.
+fn shorten(key: &str, value: &mut Value, end: &str) {
+    match value {
+        Value::Array(all) => all.iter_mut().for_each(|one| shorten(key, one, end)),
+        Value::Object(all) => all.iter_mut().for_each(|(key, one)| shorten(key, one, end)),
+        Value::String(text) if NAMES.iter().any(|it| key.ends_with(it)) => {
+            let parts = text.split('/').map(|part| part.strip_suffix(end).unwrap_or(part));
+            *text = Vec::from_iter(parts).join("/");
+        }
+        _ => {}
+    }
 }

@@ -10,6 +10,7 @@ use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use api::{JobSpec, Name, Secret};
 use client::{ClientError, Optional};
+use coordinator_core::full_name::same;
 use coordinator_core::kinds::publish;
 use serde_json::{Map, Value};
 use store::{Tree, save_source, seal_secret};
@@ -87,7 +88,7 @@ pub(crate) fn of_training() -> Condition {
 pub(crate) async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>> {
     for kind in KINDS {
         let newest = get(api, kind, name.as_str()).await?;
-        if let Some(job) = newest.filter(|job| job.name == *name && request_of(job).is_some()) {
+        if let Some(job) = newest.filter(|job| same(&job.name, name) && request_of(job).is_some()) {
             return Ok(Some(job));
         }
     }
@@ -98,7 +99,7 @@ pub(crate) async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<
     ];
     let query = Query { kinds: KINDS.map(str::to_owned).into(), filter, ..Query::default() };
     let found = api.client.query::<Workload<Spec>>(&query).await?.records.into_iter();
-    Ok(found.map(|found| found.record).rfind(|job| job.name == *name))
+    Ok(found.map(|found| found.record).rfind(|job| same(&job.name, name)))
 }
 
 async fn get(api: &Api, kind: &str, name: &str) -> Result<Option<Workload<Spec>>> {

@@ -146,7 +146,9 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Version> 
         let newest = api.client.query::<Version>(&query).await?.records;
         let mut newest = newest.into_iter().map(|found| found.record);
         let is_same = |one: &Version| {
-            one.name == apply.name && *request::member(one, TOKEN) == *token && is_in_registry(one)
+            coordinator_core::full_name::same(&one.name, &apply.name)
+                && *request::member(one, TOKEN) == *token
+                && is_in_registry(one)
         };
         if let Some(same) = newest.find(is_same) {
             return Ok(same);

@@ -19,12 +19,13 @@ use crate::values::{name_of, text};
 const READS: [&str; 9] =
     ["BatchDescribe", "BatchGet", "Describe", "Filter", "Get", "List", "Lookup", "Query", "Search"];
 
-/// Checks the signature of a request, and that its caller may send such requests at all.
+/// Checks the signature of a request, and that its caller may send such requests at all. Also returns the full name of the
+/// endpoint that it calls, if that has one.
 pub(crate) async fn admit<'a>(
     options: &ApiOptions,
     head: &'a Parts,
     body: &[u8],
-) -> Result<(Scope<'a>, Pass)> {
+) -> Result<(Scope<'a>, Pass, Option<String>)> {
     let (gate, path) = (Gate::of(&head.extensions)?, head.uri.path());
     let (direct, queued) = (runtime::endpoint_of(path), asynchronous::endpoint_of(path));
     let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok());
@@ -49,16 +50,21 @@ pub(crate) async fn admit<'a>(
     let only_reads = head.method.is_safe()
         || matches!(scope.service, "sts" | "iam")
         || READS.iter().any(|verb| operation.starts_with(verb));
+    let mut full_name = None;
     match direct.or(queued) {
         Some(endpoint) => {
             let name = name_of(endpoint).map_err(|_| runtime::missing(endpoint))?;
             let input = head.headers.get(queue::header::INPUT).filter(|_| queued.is_some());
             let input = input.map(|uri| String::from_utf8_lossy(uri.as_bytes()));
-            let allowed = pass.allow_call(name.as_str(), input.as_deref()).await;
-            allowed.map_err(|refused| match refused.status.as_u16() {
+            let allowed = async {
+                let id = pass.endpoint_named(name.as_str())?;
+                pass.allow_call(&id, input.as_deref()).await.map(|()| id)
+            };
+            let id = allowed.await.map_err(|refused| match refused.status.as_u16() {
                 404 => runtime::missing(endpoint),
                 _ => refused.into(),
             })?;
+            full_name = (id != name.as_str()).then_some(id);
             // Otherwise a mere caller could keep its requests out of the capture.
             if head.headers.contains_key(gateway::PROBE_HEADER) {
                 pass.allow_changes().await?;
@@ -67,7 +73,7 @@ pub(crate) async fn admit<'a>(
         None if only_reads => pass.allow(coordinator_core::rights::Action::Enter).await?,
         None => pass.allow_changes().await?,
     }
-    Ok((scope, pass))
+    Ok((scope, pass, full_name))
 }
 
 /// Checks the addresses in a request of SageMaker's. This API reads code, manifests and definitions with the cluster's rights,

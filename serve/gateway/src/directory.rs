@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::Name;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use futures::future::BoxFuture;
 
@@ -24,6 +25,11 @@ pub trait Directory: Send + Sync {
         shown: Shown,
     ) -> BoxFuture<'a, Option<Response>> {
         Box::pin(std::future::ready(shown.err().map(unauthorized)))
+    }
+
+    /// Another address for a request, if the name in it means another record to its caller.
+    fn meant(&self, _uri: &Uri, _headers: &HeaderMap) -> Option<Uri> {
+        None
     }
 
     /// The id of the workload of this variant, for whose curves the gateway counts its refusals.

@@ -218,6 +218,7 @@ fn router(endpoints: Endpoints, keys: SigningKeys, fronts: Fronts, metrics: Coll
         page
     };
     let access = Arc::new((keys, Some(Arc::clone(&endpoints.directory))));
+    let directory = Arc::clone(&endpoints.directory);
     let endpoints = endpoints.routes().merge(fronts.queues).layer(from_fn(access::isolate));
     let to_endpoints = Extension(endpoints.clone());
     let own = Router::new()
@@ -232,7 +233,11 @@ fn router(endpoints: Endpoints, keys: SigningKeys, fronts: Fronts, metrics: Coll
     let aws = fronts.aws.map(|aws| aws.layer(to_endpoints).layer(from_fn(access::isolate)));
     // With a state, their layers are built now, and not for each request.
     let routers = Arc::new((own.with_state(()), aws.map(|aws| aws.with_state(()))));
-    Router::new().fallback(move |request: Request| async move {
+    Router::new().fallback(move |mut request: Request| async move {
+        // Before the routes read the name.
+        if let Some(uri) = directory.meant(request.uri(), request.headers()) {
+            *request.uri_mut() = uri;
+        }
         let (begun, (own, aws)): (_, &(Router, Option<Router>)) = (Instant::now(), &routers);
         let router = aws.as_ref().filter(|_| is_for_aws(&request)).unwrap_or(own).clone();
         let response = router.oneshot(request).await.unwrap_or_else(|never| match never {});

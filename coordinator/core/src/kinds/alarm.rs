@@ -183,7 +183,7 @@ pub fn name_of(title: &str) -> Name {
 
 /// The name of an alarm as its user has written it.
 pub fn title(alarm: &AlarmRecord) -> &str {
-    alarm.spec.title.as_deref().unwrap_or(&alarm.id)
+    alarm.spec.title.as_deref().unwrap_or(crate::full_name::short(&alarm.id, alarm.project()))
 }
 
 /// The kind.
@@ -306,7 +306,7 @@ fn check(name: &Name, spec: &AlarmSpec) -> Result<(), String> {
                 "{found} is no name: expected 1 to {TITLE_CHARS_MAX} printable characters"
             ));
         }
-        if name_of(title) != *name {
+        if !crate::full_name::same(name_of(title), name) {
             return Err(format!("the title {} belongs to `{}`", quoted(title), name_of(title)));
         }
     }

@@ -16,10 +16,10 @@ use super::kind::{Kind, RecordOf, Row};
 use super::view::View;
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
-use crate::names;
 use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::{RecordKey, Transaction};
+use crate::{full_name, names};
 
 /// The first title of [`DEFAULT_EXPERIMENT`].
 const DEFAULT_TITLE: &str = "Default";
@@ -195,7 +195,8 @@ fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal
     if id == DEFAULT_EXPERIMENT {
         return Err(default_stays());
     }
-    let title = read(records, id)?.spec.title;
+    let record = read(records, id)?;
+    let title = &record.spec.title;
     let (mut members, written) = (records.archived_members(id), format!("\"{id}\""));
     for kind in KINDS.iter().filter(|kind| kind.columns().contains(&"experiment")) {
         // The search for the text saves parsing nearly all records.
@@ -212,10 +213,15 @@ fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal
     if let Some(RecordKey { kind, id }) = members.first() {
         return Err(Refusal::Conflict(format!(
             "experiment {} is not empty, it has the {kind} `{id}`: delete what belongs to it first",
-            quoted(&title)
+            quoted(title)
         )));
     }
-    draft.delete(names::key(KIND_EXPERIMENT, &title));
+    // Another project may have this title, too.
+    for text in [title.clone(), format!("{title}{}{}", full_name::MARK, record.project())] {
+        if names::holder(records, KIND_EXPERIMENT, &text).is_some_and(|holder| holder == id) {
+            draft.delete(names::key(KIND_EXPERIMENT, &text));
+        }
+    }
     Ok(())
 }
 

@@ -171,7 +171,7 @@ pub struct FeatureGroupStatus {
 
 /// The name of a group as its user has written it.
 pub fn title(group: &FeatureGroupRecord) -> &str {
-    group.spec.title.as_deref().unwrap_or(&group.id)
+    group.spec.title.as_deref().unwrap_or(crate::full_name::short(&group.id, group.project()))
 }
 
 /// The kind.
@@ -272,7 +272,7 @@ fn check(group: &FeatureGroupRecord) -> Result<(), String> {
             quoted(title)
         ));
     }
-    if name_of(title) != group.name {
+    if !crate::full_name::same(name_of(title), &group.name) {
         return Err(format!("the title `{title}` belongs to `{}`", name_of(title)));
     }
     if spec.features.len() > FEATURES_MAX {

@@ -141,7 +141,8 @@ pub(crate) fn checked(
     known: Option<&str>,
 ) -> Result<ModelGroupSpec, Refusal> {
     if spec.title.is_empty() {
-        spec.title = known.unwrap_or(name.as_str()).to_owned();
+        let short = records.only_project().map(|it| crate::full_name::short(name.as_str(), it));
+        spec.title = known.or(short).unwrap_or(name.as_str()).to_owned();
     }
     let (chars, bytes) = (spec.title.chars().count(), json!(spec).to_string().len());
     if chars > TEXT_CHARS_MAX || bytes > SPEC_BYTES_MAX {

@@ -57,6 +57,11 @@ impl Kind for Monitor {
         let (spec, status, now) = (&mut record.spec, &mut record.status, view.now.0);
         let old = former.map(|it| &it.spec);
         check(spec).map_err(invalid)?;
+        if let Input::Endpoint(endpoint) = &mut spec.input
+            && let Some(found) = view.get::<Envelope>(KIND_ENDPOINT, endpoint.as_str())
+        {
+            *endpoint = found.name;
+        }
         let is_moved = old.is_none_or(|it| (&it.input, &it.labels) != (&spec.input, &spec.labels));
         if is_moved {
             check_input(&spec.input, view).map_err(invalid)?;

@@ -134,6 +134,7 @@ impl Kind for Optimization {
             return Err(Refusal::Invalid(text));
         }
         let group = spec.group.get_or_insert_with(|| found.name.clone());
+        *group = crate::names::claim_own(view.records(), KIND_MODEL, group);
         check_approval(&found, group, view)?;
         spec.model = found.id;
         Ok(())

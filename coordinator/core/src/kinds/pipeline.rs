@@ -130,7 +130,7 @@ impl Kind for PipelineRun {
     type Status = RunStatus;
 
     fn id(name: &Name, spec: &RunSpec, view: &View<'_>) -> Result<String, Refusal> {
-        if *name != spec.pipeline {
+        if !crate::full_name::same(name, &spec.pipeline) {
             return Ok(name.to_string());
         }
         // The position in the log only grows, so not even a deleted run had this id.

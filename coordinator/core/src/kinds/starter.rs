@@ -194,6 +194,9 @@ pub(super) fn run(
     view: &View<'_>,
 ) -> Result<Child, String> {
     let mut run = template.clone();
+    if let Child::Workload(spec) = template {
+        run = run.named(crate::names::claim_own(view.records(), spec.kind(), spec.name()));
+    }
     for (name, fact) in pass {
         let value = facts.get(fact).ok_or_else(|| format!("it has no {}", quoted(fact)))?;
         set(&mut run, name, value, facts.get("path").filter(|_| fact == "uri"))?;

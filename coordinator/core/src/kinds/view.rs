@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::ids::Name;
+use api::records::KIND_MODEL;
+use api::spec::Spec;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -11,6 +13,7 @@ use serde_json::value::RawValue;
 use super::demand::Demands;
 use super::kind::{Envelope, Row};
 use crate::decision::Millis;
+use crate::full_name;
 use crate::records::{RecordError, Records};
 use crate::spent::Spent;
 use crate::transaction::RecordKey;
@@ -92,10 +95,17 @@ impl<'a> View<'a> {
         }
     }
 
-    /// A record by its id.
+    /// A record by its id, or by the name that its project knows it by.
     pub fn get<T: DeserializeOwned>(&self, kind: &str, id: &str) -> Option<T> {
-        self.read.borrow_mut().insert(RecordKey::new(kind, id));
-        self.parse(kind, id)
+        let read = |id: &str| {
+            self.read.borrow_mut().insert(RecordKey::new(kind, id));
+            self.parse(kind, id)
+        };
+        // The ids of these are no names.
+        let is_named = kind != KIND_MODEL && !Spec::KINDS.contains(&kind);
+        read(id).or_else(|| {
+            read(&full_name::other(kind, id, self.records.only_project().filter(|_| is_named)?)?)
+        })
     }
 
     /// The envelope and the state of a record of any kind.

@@ -78,9 +78,10 @@ impl Leader {
         draft: &mut Draft,
         records: &Records,
         caller: &Caller,
-        command: Command,
+        mut command: Command,
     ) -> Reply {
         let rights = Rights::of(records, caller, self.now)?;
+        rights.resolve(records, &mut command)?;
         let project = rights.allow_command(records, &command)?;
         let (owner, stored) = (rights.caller.user.clone(), api::records::stored_project(&project));
         let origin = Origin { owner, project: stored, rights: Some(rights), ..Origin::default() };

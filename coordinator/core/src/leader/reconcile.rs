@@ -386,11 +386,11 @@ impl Leader {
                     serde_json::to_vec(&spec)
                 }
                 Action::Apply(apply) => {
-                    rights::check_step(records, &apply)?;
+                    rights::check_step(&records.of_project(origin.project()), &apply)?;
                     serde_json::to_vec(&self.admit_within_limits(records, origin, apply)?.1)
                 }
                 Action::ApplyUnowned(apply) => {
-                    rights::check_step(records, &apply)?;
+                    rights::check_step(&records.of_project(origin.project()), &apply)?;
                     serde_json::to_vec(
                         &self.admit_within_limits(records, &origin.unowned(), apply)?.1,
                     )

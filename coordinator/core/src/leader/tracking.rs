@@ -85,6 +85,7 @@ impl Leader {
             return Ok(key);
         }
         if let Some(alias) = alias {
+            let alias = names::claim_title(records, origin.project(), KIND_RUN, &alias);
             draft.put(names::key(KIND_RUN, &alias), &held_by(&key.id));
         }
         if creates {
@@ -110,7 +111,8 @@ impl Leader {
                 let text = format!("the name of a run needs 1 to {ALIAS_CHARS_MAX} characters");
                 return Err(Refusal::Invalid(text));
             }
-            if names::holder(records, KIND_RUN, alias).is_some() {
+            let stored = names::claim_title(records, origin.project(), KIND_RUN, alias);
+            if names::holder(records, KIND_RUN, &stored).is_some() {
                 return taken(alias);
             }
         }
@@ -188,7 +190,7 @@ impl Leader {
             Some(id) => experiment::read(records, id)?,
             None => {
                 let title = edit.title.as_deref().unwrap_or_default();
-                self.check_title_is_free(records, title)?;
+                self.check_title_is_free(records, origin.project(), title)?;
                 self.new_experiment(records, origin, title)?
             }
         };
@@ -201,9 +203,10 @@ impl Leader {
         if edit.id.is_some() && edit.is_discarded != Some(false) {
             experiment::check_active(records, &key.id)?;
         }
+        let project = record.project().to_owned();
         let spec = &mut record.spec;
         if let Some(title) = edit.title.filter(|title| *title != spec.title) {
-            self.check_title_is_free(records, &title)?;
+            self.check_title_is_free(records, &project, &title)?;
             spec.title = title;
         }
         log::change_details(&mut spec.details, &edit.expects, edit.details)?;
@@ -215,17 +218,22 @@ impl Leader {
         is_change(records, &key, &record, true)?;
         let is_renamed = record.spec.title != former_title;
         if is_renamed && !is_default {
-            draft.delete(names::key(KIND_EXPERIMENT, &former_title));
+            draft.delete(title_key(records, &project, &former_title));
         }
-        put_experiment(draft, &record, (edit.id.is_none() || is_renamed) && !is_default);
+        put_experiment(draft, records, &record, (edit.id.is_none() || is_renamed) && !is_default);
         let verb = if edit.id.is_none() { "created" } else { "changed" };
         draft.decided(format!("{verb} `{key}`"));
         Ok(key)
     }
 
-    fn check_title_is_free(&self, records: &Records, title: &str) -> Result<(), Refusal> {
+    fn check_title_is_free(
+        &self,
+        records: &Records,
+        project: &str,
+        title: &str,
+    ) -> Result<(), Refusal> {
         experiment::check_title(title)?;
-        let Some(id) = experiment::titled(records, title) else { return Ok(records.sound()?) };
+        let Some(id) = titled(records, project, title) else { return Ok(records.sound()?) };
         let note = experiment::check_active(records, &id).err().map(|why| format!("; {why}"));
         let (title, note) = (quoted(title), note.unwrap_or_default());
         Err(Refusal::Exists(format!(
@@ -257,7 +265,7 @@ impl Leader {
         title: &str,
     ) -> Result<Option<String>, Refusal> {
         experiment::check_title(title)?;
-        let found = experiment::titled(records, title);
+        let found = titled(records, origin.project(), title);
         match &found {
             Some(id) if records.of_project(origin.project()).get(KIND_EXPERIMENT, id).is_none() => {
                 let text = format!(
@@ -282,13 +290,13 @@ impl Leader {
         tracking: &mut Tracking,
     ) -> Result<(), Refusal> {
         // Another child of the same parent may just have created it.
-        let drafted = draft.written::<NameRecord>(&names::key(KIND_EXPERIMENT, title));
+        let drafted = draft.written::<NameRecord>(&title_key(records, origin.project(), title));
         let id =
             match self.check_experiment(records, origin, title)?.or(drafted.map(|it| it.newest)) {
                 Some(id) => id,
                 None => {
                     let record = self.new_experiment(records, origin, title)?;
-                    put_experiment(draft, &record, true);
+                    put_experiment(draft, records, &record, true);
                     record.id
                 }
             };
@@ -297,10 +305,24 @@ impl Leader {
     }
 }
 
-fn put_experiment(draft: &mut Draft, record: &RecordOf<Experiments>, has_new_title: bool) {
+/// The experiment that a project would get under a title.
+fn titled(records: &Records, project: &str, title: &str) -> Option<String> {
+    experiment::titled(records, &names::claim_title(records, project, KIND_EXPERIMENT, title))
+}
+
+fn title_key(records: &Records, project: &str, title: &str) -> RecordKey {
+    names::key(KIND_EXPERIMENT, &names::claim_title(records, project, KIND_EXPERIMENT, title))
+}
+
+fn put_experiment(
+    draft: &mut Draft,
+    records: &Records,
+    record: &RecordOf<Experiments>,
+    has_new_title: bool,
+) {
     draft.put(RecordKey::new(KIND_EXPERIMENT, &record.id), record);
     if has_new_title {
-        draft.put(names::key(KIND_EXPERIMENT, &record.spec.title), &held_by(&record.id));
+        draft.put(title_key(records, record.project(), &record.spec.title), &held_by(&record.id));
     }
 }
 

@@ -44,8 +44,20 @@ impl Records {
         records
     }
 
+    /// The reverse.
+    pub(crate) fn of_all_projects(&self) -> Self {
+        let mut records = self.within(Vec::new());
+        records.reader.projects = None;
+        records
+    }
+
+    /// The project, if these are the records of only one.
+    pub(crate) fn only_project(&self) -> Option<&str> {
+        self.reader.projects.as_ref().filter(|all| all.len() == 1)?.first().map(String::as_str)
+    }
+
     /// Those that a record of this project can refer to.
-    pub(crate) fn of_project(&self, project: &str) -> Cow<'_, Self> {
+    pub fn of_project(&self, project: &str) -> Cow<'_, Self> {
         match self.count(Project::NAME) {
             0 => Cow::Borrowed(self),
             _ => Cow::Owned(self.within([project.to_owned()])),

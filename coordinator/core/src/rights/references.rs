@@ -371,7 +371,9 @@ impl<'a> Scope<'a> {
             let Address::FeatureGroup(text) = address else { continue };
             // `GROUP=FIELD` names the field with the id.
             let group = text.split('=').next().unwrap_or_default();
-            let owner = project_of(self.records, FeatureGroup::NAME, name_of(group).as_str());
+            let (kind, name) = (FeatureGroup::NAME, name_of(group));
+            let id = crate::full_name::live(self.records, kind, name.as_str(), self.project);
+            let owner = project_of(self.records, kind, &id);
             if owner.is_none_or(|owner| owner != self.project) {
                 return Err(format!(
                     "project `{}` has no feature group {}",

@@ -217,7 +217,7 @@ async fn conclude(
             replicas.status.reason
         ));
     }
-    let url = http::invocations(access, client, name.as_str()).await?;
+    let url = http::invocations(access, client, &endpoint.id).await?;
     let at =
         url.as_ref().map_or_else(|| format!("but {}", http::NO_HTTP), |url| format!("at {url}"));
     let mut document = document(client, &replicas, Some((&endpoint, first))).await;
@@ -298,7 +298,7 @@ pub async fn list(global: &Global) -> Result<()> {
     for endpoint in &endpoints {
         // It has no workload while its model is imported, or if that has failed.
         let is_shown = |one: &ReplicasRecord| {
-            one.name == endpoint.name && one.status.submitted_ms >= endpoint.created_ms
+            one.name.as_str() == endpoint.id && one.status.submitted_ms >= endpoint.created_ms
         };
         if endpoint.status.variants.is_empty() && !workloads.iter().any(is_shown) {
             workloads.extend(unstarted(endpoint));

@@ -223,13 +223,13 @@ async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
     let runs = match client.record::<Endpoint>(name).await {
         // It may be the name of one variant's workload.
         Err(ClientError::NotFound(_)) => {
-            client.replicas(name).await.map(|found| found.status.phase)
+            client.replicas(name).await.map(|found| (found.status.phase, found.name.to_string()))
         }
-        found => found.map(|found| found.status.phase),
+        found => found.map(|found| (found.status.phase, found.id)),
     };
     match runs {
-        Ok(phase) if !phase.is_terminal() => {
-            let url = http::invocations(&access, &client, name).await?.ok_or_else(|| {
+        Ok((phase, id)) if !phase.is_terminal() => {
+            let url = http::invocations(&access, &client, &id).await?.ok_or_else(|| {
                 CliError::new(ExitClass::Unavailable, http::NO_HTTP)
                     .with_hint("another program may use the port of http.listen in cluster.toml")
             });

@@ -173,7 +173,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     let until_ms = api::now_ms() + minutes * 60_000;
     let link = format!(
         "{url}{}",
-        store::app_link(&access.token()?, name.as_str(), client.caller(), until_ms)
+        store::app_link(&access.token()?, &record.id, client.caller(), until_ms)
     );
     output::keep_private();
     let is_opened = !(args.print || args.detach || global.json)
@@ -181,7 +181,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     let how = if is_opened { "if no browser shows it, open" } else { "open" };
     let text =
         format!("notebook `{name}` is {phase}; {how} this link within {minutes} minutes:\n{link}");
-    let url = format!("{url}/apps/{name}");
+    let url = format!("{url}/apps/{}", record.id);
     output::result(
         global,
         &json!({ "name": name, "state": phase, "url": url, "link": link }),

@@ -196,7 +196,12 @@ impl<'a> Plan<'a> {
         }
         if self.args.deploy
             && let Some(endpoint) = client.record::<Endpoint>(name).await.optional()?
-            && endpoint.spec.deployment.variants.iter().any(|it| it.model.name != self.name)
+            && endpoint
+                .spec
+                .deployment
+                .variants
+                .iter()
+                .any(|it| !coordinator_core::full_name::same(&it.model.name, &self.name))
         {
             return taken("an endpoint of another model", "");
         }

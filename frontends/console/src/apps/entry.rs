@@ -66,7 +66,8 @@ fn redirect(options: &ConsoleOptions, request: &Request, path: &str) -> Result<R
                 host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |it| it.0);
             format!("{scheme}://{name}:{port}")
         }
-        url => url.to_owned(),
+        // The port leads on to the app's own host.
+        url => url.replace('*', "open"),
     };
     Ok(Redirect::to(&format!("{origin}{path}")).into_response())
 }

@@ -13,6 +13,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use store::Ticket;
 
 use super::headers::{confine, within};
+use super::origin::{self, Origin};
 use super::{NoAnswer, send};
 use crate::session::Arrival;
 use crate::visit::{ConsoleOptions, Fields};
@@ -23,6 +24,9 @@ const SESSION_SECONDS: u64 = 12 * 3_600;
 const RETRY_SECONDS: &str = "2";
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 const HOW_TO_OPEN: &str = "Open the app from the console, or with a new link.";
+const NO_ORIGIN: &str = "With strict roles, each app needs a host name of its own. An administrator sets http.apps_url \
+                         in cluster.toml to an address such as https://*.apps.example.org:7085. Or forward the ports \
+                         with ssh, and open the console at localhost.";
 
 /// All that answers at the port of the apps.
 pub fn apps_router(options: ConsoleOptions) -> Router {
@@ -31,17 +35,33 @@ pub fn apps_router(options: ConsoleOptions) -> Router {
 
 async fn answer(arrival: Arrival, request: Request) -> Response {
     // WebSockets have an origin, too.
-    if let Some(mistake) = guard::refusal(&arrival.options.hosts, &request) {
+    let (options, host) = (&*arrival.options, [guard::host(&request).to_owned()]);
+    let is_of_app = origin::is_of_app(&options.apps.url, &host[0]);
+    let hosts = if is_of_app { &host[..] } else { &options.hosts[..] };
+    if let Some(mistake) = guard::refusal(hosts, &request) {
         return page(StatusCode::FORBIDDEN, &mistake);
     }
     let path = request.uri().path();
-    if let Some(name) = path.strip_prefix("/open/").and_then(|name| name.parse::<Name>().ok()) {
-        return enter(&arrival, name.as_str(), request.uri());
+    let opened = path.strip_prefix("/open/").and_then(|name| name.parse::<Name>().ok());
+    let is_link = opened.is_some();
+    let Some(name) = opened.or_else(|| app_of(path)) else { return stray(&request) };
+    let origin = origin::of(options, &arrival.gate.records(), &request, name.as_str());
+    match origin {
+        Origin::Here if is_link => enter(&arrival, name.as_str(), request.uri()),
+        Origin::Here => pass(&arrival, name.as_str(), request).await,
+        Origin::At(origin) => {
+            let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+            Redirect::temporary(&format!("{origin}{path}")).into_response()
+        }
+        Origin::Unknown => wait(&format!("there is no app `{name}`")),
+        Origin::Unavailable => page(StatusCode::CONFLICT, NO_ORIGIN),
     }
-    match app_of(path) {
-        Some(name) => pass(&arrival, name.as_str(), request).await,
-        None => stray(&request),
-    }
+}
+
+fn wait(why: &str) -> Response {
+    let text = format!("{why}. This page opens it as soon as it answers.");
+    ([(header::REFRESH, RETRY_SECONDS)], page(StatusCode::SERVICE_UNAVAILABLE, &text))
+        .into_response()
 }
 
 /// The app in whose prefix a path is.
@@ -79,7 +99,7 @@ async fn pass(arrival: &Arrival, name: &str, mut request: Request) -> Response {
         Err(refused) => return refusal(&refused),
     };
     gateway::drop_sessions(request.headers_mut());
-    let scheme = if options.apps.url.starts_with("https:") { "https" } else { options.scheme() };
+    let scheme = origin::scheme(options);
     request.headers_mut().insert("x-forwarded-proto", HeaderValue::from_static(scheme));
     match send(options, &pass, name, &caller.user, request).await {
         Ok(mut answer) => {
@@ -88,11 +108,7 @@ async fn pass(arrival: &Arrival, name: &str, mut request: Request) -> Response {
         }
         Err(NoAnswer::Refused(refused)) => refusal(&refused),
         Err(NoAnswer::Failed(text)) => page(StatusCode::BAD_GATEWAY, &text),
-        Err(NoAnswer::Starting(text) | NoAnswer::Ended(text)) => {
-            let text = format!("{text}. This page opens it as soon as it answers.");
-            let page = page(StatusCode::SERVICE_UNAVAILABLE, &text);
-            ([(header::REFRESH, RETRY_SECONDS)], page).into_response()
-        }
+        Err(NoAnswer::Starting(text) | NoAnswer::Ended(text)) => wait(&text),
     }
 }
 

@@ -80,7 +80,11 @@ pub(super) async fn find(api: &Api, arn: &str) -> Result<Run> {
     let (pipeline, id) = names.ok_or_else(missing)?;
     let id = name_of(id).map_err(|_| missing())?;
     match api.client.record::<PipelineRun>(id.as_str()).await {
-        Ok(run) if run.id == id.as_str() && id_of(pipeline).as_ref() == Ok(&run.spec.pipeline) => {
+        Ok(run)
+            if coordinator_core::full_name::same(&run.id, &id)
+                && id_of(pipeline)
+                    .is_ok_and(|it| coordinator_core::full_name::same(it, &run.spec.pipeline)) =>
+        {
             Ok(run)
         }
         Ok(_) | Err(ClientError::NotFound(_)) => Err(missing()),

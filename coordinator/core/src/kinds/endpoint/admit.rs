@@ -11,8 +11,8 @@ use super::{scaling, settings, shadow};
 use crate::decision::Refusal;
 use crate::kinds::model;
 use crate::kinds::view::View;
-use crate::names;
 use crate::records::Records;
+use crate::{full_name, names};
 
 /// SageMaker allows 10.
 const VARIANTS_MAX: usize = 20;
@@ -41,7 +41,8 @@ pub(super) fn admit(
         }
         returns_to = edit.make(record, view.records())?;
     }
-    if record.spec.title.as_ref().is_some_and(|title| title.to_lowercase() != name.as_str()) {
+    if record.spec.title.as_ref().is_some_and(|title| !full_name::same(title.to_lowercase(), &name))
+    {
         return Err(Refusal::Invalid(format!("the title of endpoint `{name}` must be its name")));
     }
     scaling::admit(&mut record.spec, view.now.0).map_err(Refusal::Invalid)?;
@@ -51,6 +52,9 @@ pub(super) fn admit(
     for variant in wanted.variants.iter_mut().chain(&mut wanted.shadow) {
         if variant.model.version.is_none() {
             variant.model = model::id(&find(&variant.model)?);
+        } else if let Ok(found) = find(&variant.model) {
+            // It may have a full name.
+            variant.model = model::id(&found);
         }
         settings::admit(title, variant).map_err(Refusal::Invalid)?;
     }

@@ -26,7 +26,12 @@ pub(super) fn note(
         let mut group = match draft.written(&key).or(model_group::read(records, &key.id)?) {
             Some(group) => group,
             None => {
-                let spec = model_group::checked(records, name, edit.group, None)?;
+                let spec = model_group::checked(
+                    &records.of_project(version.project()),
+                    name,
+                    edit.group,
+                    None,
+                )?;
                 let status = ModelGroupStatus::default();
                 let new = RecordOf::<ModelGroup>::of(key.id.clone(), name.clone(), spec, status);
                 let (owner, project) = (user.to_owned(), version.project.clone());

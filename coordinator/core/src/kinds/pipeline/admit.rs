@@ -25,12 +25,16 @@ const PARAMETER_BYTES_MAX: usize = 256 << 10;
 pub(super) fn admit(run: &mut Run, former: Option<&Run>, view: &View<'_>) -> Result<(), Refusal> {
     check_parallel(run.spec.parallel).map_err(Refusal::Invalid)?;
     if let Some(former) = former {
+        if crate::full_name::same(&run.spec.pipeline, &former.spec.pipeline) {
+            run.spec.pipeline = former.spec.pipeline.clone();
+        }
         return change(run, former);
     }
     let (spec, name) = (&mut run.spec, run.name.clone());
     let key = names::find(view.records(), KIND_PIPELINE, spec.pipeline.as_str())?;
     let missing = || Refusal::NotFound(format!("no pipeline `{}`", key.id));
     let pipeline: RecordOf<Pipeline> = view.get(KIND_PIPELINE, &key.id).ok_or_else(missing)?;
+    spec.pipeline = pipeline.name.clone();
     if *spec.revision.get_or_insert(pipeline.revision) != pipeline.revision {
         let text = format!("pipeline `{}` was changed meanwhile: try again", key.id);
         return Err(Refusal::Conflict(text));

@@ -231,7 +231,9 @@ impl<'a> Engine<'a> {
             return Ok(());
         }
         let tags = [self.spec.pipeline.as_str(), self.id, &unit.name].map(str::to_owned);
-        let child = child.tagged(TAGS.map(str::to_owned).into_iter().zip(tags).collect());
+        let name = names::claim_own(self.view.records(), child.kind(), child.name());
+        let child =
+            child.named(name).tagged(TAGS.map(str::to_owned).into_iter().zip(tags).collect());
         let (kind, mut id) = (child.kind().to_owned(), child.name().to_string());
         let action = match child {
             Child::Workload(spec) => Action::Submit(spec),

@@ -113,8 +113,9 @@ impl Watching {
     /// `None`: it waits for something else.
     pub(crate) fn of(trigger: &RecordOf<Trigger>) -> Option<Self> {
         let Source::Records(watch) = &trigger.spec.source else { return None };
-        let tests =
-            watch.conditions().ok()?.iter().map(Test::new).collect::<Result<_, _>>().ok()?;
+        let mut conditions = watch.conditions().ok()?;
+        conditions.iter_mut().for_each(|it| crate::full_name::widen(it, trigger.project()));
+        let tests = conditions.iter().map(Test::new).collect::<Result<_, _>>().ok()?;
         let passed = match &trigger.spec.target {
             Target::Start { pass, .. } => Some(pass.values().cloned().collect()),
             Target::Webhook { .. } => None,

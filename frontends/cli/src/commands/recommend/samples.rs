@@ -52,8 +52,12 @@ pub(super) async fn usual(
 ) -> Result<Samples> {
     let query = Query { kinds: vec![KIND_ENDPOINT.into()], ..Query::default() };
     for endpoint in client.query_all::<EndpointRecord>(query).await? {
-        let variants =
-            endpoint.record.status.variants.iter().filter(|it| it.spec.model.name == model.name);
+        let variants = endpoint
+            .record
+            .status
+            .variants
+            .iter()
+            .filter(|it| coordinator_core::full_name::same(&it.spec.model.name, &model.name));
         for place in variants.filter_map(|it| Some(it.spec.serving.capture.as_ref()?.destination()))
         {
             if let Some(samples) = captured(store, &place).await {

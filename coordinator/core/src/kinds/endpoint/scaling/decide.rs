@@ -237,7 +237,7 @@ impl Look<'_> {
         let of = (endpoint, self.variant.spec.name.as_str());
         for policy in &scaling.steps {
             if let Some(name) = &policy.alarm
-                && alarms.iter().all(|alarm| alarm.id != *name)
+                && alarms.iter().all(|alarm| !crate::full_name::same(&alarm.id, name))
             {
                 self.trend.problem =
                     Some(format!("policy `{}` has no alarm `{name}`", policy.name));

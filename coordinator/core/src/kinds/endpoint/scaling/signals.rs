@@ -67,14 +67,16 @@ impl StepPolicy {
             Some((title, rest.split_once(":policyName/")?))
         });
         names.is_some_and(|(title, names)| {
-            title.eq_ignore_ascii_case(endpoint) && names == (variant, self.name.as_str())
+            crate::full_name::same(title.to_lowercase(), endpoint)
+                && names == (variant, self.name.as_str())
         })
     }
 
     /// The alarm, if it starts this policy now. One that was set by hand is at its threshold.
     pub(super) fn breach(&self, alarm: &AlarmRecord, of: (&str, &str)) -> Option<Breach> {
         let (spec, status) = (&alarm.spec, &alarm.status);
-        let is_named = self.alarm.as_ref() == Some(&alarm.id) && status.state == State::Alarm;
+        let is_named = self.alarm.as_ref().is_some_and(|it| crate::full_name::same(it, &alarm.id))
+            && status.state == State::Alarm;
         let acts = spec.actions.of(status.state).iter().any(|arn| self.has_arn(arn, of));
         let by = status.value.zip(spec.rule.as_ref()).map(|(value, rule)| value - rule.threshold);
         (acts || is_named).then(|| Breach {
