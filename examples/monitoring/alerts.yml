@@ -34,10 +34,9 @@ groups:
           description: Look for a slow disk or network at the coordinators. `cluster doctor` checks them.
 
       - alert: CohortWorkerLost
-        expr: max by (job, worker, host) (cohort_lost_worker_last_seen_seconds)
-        for: 1m
-        # A new leader does not end the alert.
-        keep_firing_for: 1m
+        # The range bridges a change of the leader.
+        expr: max by (job, worker, host) (last_over_time(cohort_lost_worker_last_seen_seconds[1m]))
+        for: 2m
         labels: { severity: warning }
         annotations:
           summary: "Worker {{ $labels.worker }} on {{ $labels.host }} is lost"

@@ -4,7 +4,7 @@ global:
 
 rule_files: [alerts.yml]
 
-# One job for each cluster, with all of its coordinators. Workers with `worker.metrics_listen` can be added.
+# One job for each cluster, with all of its coordinators. Workers with `worker.metrics_listen` can be added, but take other credentials.
 scrape_configs:
   - job_name: cohort
     scheme: https

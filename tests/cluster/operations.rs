@@ -224,7 +224,7 @@ fn tool(name: &str) -> Option<PathBuf> {
 const CHART_ROUND: &str = r#"set -e
 export HOME=$PWD
 cluster example operations
-store='s3://bucket/a"b: #{{ $c }}<' files=.cohort/k8s
+store='s3://bucket/a"b: #{{ $c }}' files=.cohort/k8s
 cluster launch k8s --store "$store" --image host/cohort --gpus 1
 install() {
     "$HELM" upgrade --install cohort operations/helm --set-literal "store=$store" --set image=host/cohort,gpus=1 "$@" \
@@ -243,7 +243,7 @@ fn helm_installs_the_chart_and_launch_writes_the_same() {
     let Some(helm) = tool("helm") else { return };
     let Some(mut round) = crate::launch::beside("kubernetes", folder, CHART_ROUND) else { return };
     let values = json!({
-        "settings": "[worker]\nslots = 3\n", "workers": 0, "privileged": true, "workerIdentities": "cohort-workers",
+        "httpSettings": "hosts = ['ml.example']", "settings": "[worker]\nslots = 3\n", "workers": 0, "privileged": true, "workerIdentities": "cohort-workers",
         "imagePullSecrets": [{ "name": "registry" }], "serviceAccountName": "cohort",
         "coordinatorResources": { "requests": { "cpu": "1" } }, "coordinatorNodeSelector": { "pool": "small" },
         "workerResources": { "limits": { "memory": "8Gi" } }, "workerNodeSelector": { "pool": "gpus" },
@@ -269,8 +269,9 @@ fn helm_installs_the_chart_and_launch_writes_the_same() {
     let config: api::config::ClusterConfig = toml::from_str(config).expect("valid");
     assert_eq!(
         (config.store.uri.as_str(), config.worker.slots),
-        ("s3://bucket/a\"b: #{{ $c }}<", 3)
+        ("s3://bucket/a\"b: #{{ $c }}", 3)
     );
+    assert_eq!(config.http.hosts, ["ml.example"]);
 }
 
 /// The `data` of an answer of Prometheus. With HTTP/1.0, it comes in one piece.

@@ -11,6 +11,8 @@ key: ""
 
 # More tables of cluster.toml, such as [worker]. A change restarts the pods.
 settings: ""
+# More lines of its table [http], such as `apps_url`, which notebooks need with `cluster roles on --strict`.
+httpSettings: ""
 
 # The disk of each coordinator. Empty: the default class.
 storage: 10Gi

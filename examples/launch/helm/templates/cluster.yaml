@@ -33,6 +33,9 @@ data:
     ]
     [http]
     listen = "0.0.0.0:7080"
+    {{- if .Values.httpSettings }}
+    {{- .Values.httpSettings | nindent 4 }}
+    {{- end }}
     [store]
     uri = {{ .Values.store | toJson }}
     [tls]
@@ -70,8 +73,8 @@ spec:
   template:
     metadata:
       labels: { app: cohort-coordinator }
-      {{- if .Values.settings }}
-      annotations: { cohort/settings: {{ .Values.settings | sha256sum | toJson }} }
+      {{- if or .Values.settings .Values.httpSettings }}
+      annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings | sha256sum | toJson }} }
       {{- end }}
     spec:
       {{- if .Values.imagePullSecrets }}
@@ -150,8 +153,8 @@ spec:
   template:
     metadata:
       labels: { app: cohort-worker }
-      {{- if .Values.settings }}
-      annotations: { cohort/settings: {{ .Values.settings | sha256sum | toJson }} }
+      {{- if or .Values.settings .Values.httpSettings }}
+      annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings | sha256sum | toJson }} }
       {{- end }}
     spec:
       {{- if .Values.imagePullSecrets }}
