@@ -1,8 +1,6 @@
 //! The object store, a folder or a bucket: its keys, its encryption, the folders of users in it,
 //! and the copies of data channels. It knows nothing of tensors.
 
-#![forbid(unsafe_code)]
-
 pub mod ahead;
 pub mod archive;
 mod blocking;
