@@ -37,3 +37,10 @@ pub async fn off_runtime_in<T: Send + 'static, Work: Future<Output = T>>(
         _ => std::future::pending().await,
     }
 }
+
+/// Runs work that blocks on a thread for that.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> std::io::Result<T> {
+    tokstd::io::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
+}

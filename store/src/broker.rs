@@ -6,25 +6,20 @@
 
 mod desk;
 mod folder;
+pub(crate) mod written;
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use bytes::Bytes;
-use futures::{Stream, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::desk::{Desk, Rights};
 pub(crate) use self::folder::Folder;
-use crate::encryption::bucket_files::Sealer;
-use crate::error::StoreError;
-use crate::objects::blocking;
-pub use crate::s3::settle;
 
 /// What a process asks of its broker. Keys are those of a store that is a folder.
 #[derive(Debug, Serialize, Deserialize)]
@@ -177,25 +172,4 @@ impl Drop for Draft {
         // A file that stays is never listed, and is removed later.
         drop(self.number.map(|number| ask(&Request::Discard(number), &[])));
     }
-}
-
-/// Writes the file at `path`, which has this `key`, and encrypts it if that is in an encrypted bucket.
-pub(crate) async fn write(
-    (path, key): (&Path, String),
-    (content_type, may_replace): (Option<String>, bool),
-    content: impl Stream<Item = Result<Bytes, StoreError>> + Send,
-    failed: impl Fn(io::Error) -> StoreError + Send + Sync,
-) -> Result<(), StoreError> {
-    let (mut content, mut sealer) = (Box::pin(content), Sealer::new(path).map_err(&failed)?);
-    let mut draft = blocking(move || Draft::create(key)).await.map_err(&failed)?;
-    while let Some(bytes) = content.try_next().await? {
-        let bytes = sealer.push(bytes).map_err(&failed)?;
-        let write = move || draft.file.write_all(&bytes).map(|()| draft);
-        draft = blocking(write).await.map_err(&failed)?;
-    }
-    let end = move || {
-        draft.file.write_all(&sealer.finish()?)?;
-        draft.commit(content_type, may_replace)
-    };
-    blocking(end).await.map_err(&failed)
 }

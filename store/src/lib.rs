@@ -62,6 +62,7 @@ pub use publish::publish;
 pub use s3::coordinator::{STORE_BUCKET, through_coordinator};
 pub use s3::issued;
 pub use s3::relay::Relay;
+pub use s3::settle_s3;
 pub use storage_class::move_to_class;
 pub use store::{ObjectInfo, Store, retry, with_retries};
 pub use streams::Opened;

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
+use crate::blocking::blocking;
 use crate::broker::{self, Request};
 use crate::buckets::{Buckets, conflict, has_files, make_room, split};
 use crate::encryption::bucket_files::{Reader, Sealer};
@@ -174,7 +175,7 @@ impl Objects {
             let content_type = content_type.map(str::to_owned);
             if let Some(key) = broker::key_of(&path) {
                 let how = (content_type, may_replace);
-                return broker::write((&path, key), how, content, refused).await;
+                return broker::written::write((&path, key), how, content, refused).await;
             }
             let begin = move || {
                 fs::create_dir_all(&uploads)?;
@@ -241,12 +242,6 @@ pub(crate) fn commit(
     make_room(path)?;
     if may_replace { draft.persist(path) } else { draft.persist_noclobber(path) }?;
     path.ancestors().skip(1).take(new_folders + 1).try_for_each(|it| File::open(it)?.sync_all())
-}
-
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 fn failed(all: &Path, operation: &'static str, uri: &str, error: &io::Error) -> StoreError {

@@ -29,7 +29,7 @@ use crate::transport::{self, Authorities};
 use batches::Batches;
 use credentials::{KEY_ID, Keys, Source};
 pub(crate) use lent::Lender;
-pub use lent::settle;
+pub use lent::settle_s3;
 use link::{Connected, Link};
 use profile::{Files, Profile};
 

@@ -16,7 +16,7 @@ use object_store::{
 };
 
 use super::{Draft, Request, ask, file_of, value};
-use crate::objects::blocking;
+use crate::blocking::blocking;
 
 /// The store.
 #[derive(Debug)]

@@ -169,7 +169,7 @@ impl Outputs {
         let (from, to) = (unfinished.join(format!(".{id}-{}", nonce())), root.join(name));
         let failed = |error: io::Error| StoreError::host(&to, &error);
         if let Some(key) = broker::key_of(&to) {
-            return broker::write((&to, key), (None, true), content, failed).await;
+            return broker::written::write((&to, key), (None, true), content, failed).await;
         }
         let sandbox = Sandbox::writing(root, None)?;
         confined::check_path(to.parent().unwrap_or(root))?;

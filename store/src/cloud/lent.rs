@@ -10,8 +10,8 @@ use object_store::gcp::GoogleCloudStorage;
 use object_store::{CredentialProvider, Error};
 
 use super::Cloud;
+use crate::blocking::blocking;
 use crate::broker::{Request, value};
-use crate::objects::blocking;
 
 /// Asks the broker before each request, since that knows when a token expires.
 #[derive(Debug)]

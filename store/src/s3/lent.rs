@@ -10,7 +10,7 @@ use super::{authorities, check_offline, install_crypto, is_true, keys, resolve, 
 use crate::error::{StoreError, root_cause};
 
 /// Copies what the profile of this process says about the server into the settings.
-pub fn settle(store: &mut StoreSection) {
+pub fn settle_s3(store: &mut StoreSection) {
     // Without settings that can be used, there is nothing to pass on.
     let Ok(settings) = resolve(&store.s3, "", &variable) else { return };
     let section = &mut store.s3;

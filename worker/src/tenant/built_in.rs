@@ -85,7 +85,7 @@ impl Plan {
         let RankOrder::Assignment { assignment, store, data, exec, reach, .. } = order else {
             return Vec::new();
         };
-        store::broker::settle(store);
+        store::settle_s3(store);
         let (addresses, folder) = (addresses_of(assignment), jail.store.as_deref());
         let paths = addresses.iter().filter_map(|(uri, is_written)| {
             Some((PathBuf::from_iter(Path::new(uri.strip_prefix("file://")?)), *is_written))
