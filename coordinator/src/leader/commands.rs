@@ -139,6 +139,7 @@ impl Commands {
                     peers: &self.peers,
                     leadership: &leadership,
                     token_file: &self.token_file,
+                    has_store_role: !self.store.s3.role.is_empty(),
                     caller: &rights.caller,
                     request_id: &request_id,
                     subject: *subject,

@@ -40,6 +40,8 @@ pub(crate) struct Renewal<'a> {
     pub(crate) peers: &'a Peers,
     pub(crate) leadership: &'a Leadership,
     pub(crate) token_file: &'a Path,
+    /// Whether every task shows its credentials to get short-lived keys of the store.
+    pub(crate) has_store_role: bool,
     pub(crate) caller: &'a Caller,
     pub(crate) request_id: &'a str,
     pub(crate) subject: Subject,
@@ -211,7 +213,9 @@ impl Renewal<'_> {
         };
         let all = match self.subject {
             Subject::Token => self.hosts(versions, oldest).await,
-            Subject::SigningKey => credentials(&self.peers.raft.records(), keys, versions),
+            Subject::SigningKey => {
+                credentials(&self.peers.raft.records(), keys, versions, self.has_store_role)
+            }
         };
         all.into_iter().filter(|it| (oldest..in_use).contains(&it.number)).collect()
     }
@@ -250,7 +254,12 @@ impl Renewal<'_> {
 }
 
 /// The signing key of each user's key that has not expired, and the oldest from which a running program can have credentials.
-fn credentials(records: &Records, keys: &SigningKeys, versions: &[Version]) -> Vec<Need> {
+fn credentials(
+    records: &Records,
+    keys: &SigningKeys,
+    versions: &[Version],
+    has_store_role: bool,
+) -> Vec<Need> {
     let of_users = records.live(Key::NAME, "").filter_map(|(key, _)| {
         let key = team::read::<Key>(records, &key.id)?;
         let what = format!("key {} of {}", key.id, key.spec.user);
@@ -265,12 +274,13 @@ fn credentials(records: &Records, keys: &SigningKeys, versions: &[Version]) -> V
         let since = status.started_ms.unwrap_or(status.submitted_ms);
         let number = versions.iter().rposition(|it| it.since_ms <= since).unwrap_or(0).max(oldest);
         let what = format!("{} {}", key.kind, key.id);
-        (has_processes && is_program(records, &spec)).then_some(Need { number, what })
+        (has_processes && (has_store_role || is_program(records, &spec)))
+            .then_some(Need { number, what })
     });
     of_users.chain(of_programs).collect()
 }
 
-/// Built-in jobs and Cohort's own model servers use no credentials.
+/// Built-in jobs and Cohort's own model servers use their credentials for nothing but the keys of the store.
 fn is_program(records: &Records, spec: &Spec) -> bool {
     match spec {
         Spec::Job(_) => false,
