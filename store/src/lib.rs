@@ -1,6 +1,5 @@
 //! The object store, a folder or a bucket: its keys, its encryption, the folders of users in it,
 //! and the copies of data channels. It knows nothing of tensors.
-
 pub mod ahead;
 pub mod archive;
 mod blocking;

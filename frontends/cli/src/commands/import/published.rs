@@ -79,7 +79,7 @@ pub(in crate::commands) async fn in_cluster(
     let (access, section) = Access::find(global)?;
     let folder = staging(global, &access)?;
     conversion.run(&path, folder.path())?;
-    let fact = super::store(&section, &name, folder.path()).await?;
+    let fact = super::store(client, &section, &name, folder.path()).await?;
     let taken = format!("first run `cluster import {} --name NAME`", pinned.address);
     let record =
         register(client, name, fact, &conversion).await.map_err(|it| match it.class() {
