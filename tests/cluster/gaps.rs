@@ -3,4 +3,6 @@ mod buckets;
 mod built_in;
 mod fence;
 mod hosts;
+mod leader;
+mod sources;
 mod webhooks;

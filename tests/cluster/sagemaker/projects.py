@@ -6,7 +6,6 @@ The folder above the cluster's has the file of a small job.
 import json
 import os
 import pathlib
-import re
 import subprocess
 import sys
 import urllib.error
@@ -216,11 +215,11 @@ def logins():
     for prefix in ("", "audit/", "source/", "jobs/"):
         refused(DENIED, ada.s3.list_objects_v2, **store, Prefix=prefix)
     events = cluster("audit", "--limit", "1000")
-    week = re.search(r'"week": (\d+)', json.dumps(cluster("get", "command", "counts")))[1]
-    sent = [it.s3.list_objects_v2(**store, Prefix=f"source/{week}/content/") for it in (ann, eve)]
-    same([len(it.get("Contents", [])) for it in sent], [1, 0])
-    content = sent[0]["Contents"][0]["Key"]
-    refused("another hash", eve.s3.put_object, **store, Key=content, Body=b"other")
+    source = cluster("get", "command", "counts")[-1]["spec"]["source"]
+    own = f"source/{source['week']}/{source['digest'][:16]}/content/"
+    (sent,) = ann.s3.list_objects_v2(**store, Prefix=own)["Contents"]
+    refused(DENIED, eve.s3.list_objects_v2, **store, Prefix=own)
+    refused("another hash", ann.s3.put_object, **store, Key=sent["Key"], Body=b"other")
     copied = cluster("get", "model", "both")[-1]
     folder = json.dumps(copied).partition('"imported/')[2].partition('"')[0].partition("/")[0]
     key = f"imported/{folder}/1/model.json"

@@ -1,5 +1,6 @@
 //! The leader's decisions. One test binary, which is linked once.
 
+mod addresses;
 mod cascade;
 mod flight;
 mod generic;

@@ -1,0 +1,95 @@
+//! With roles on, no link and no address leads a task of the leader out of its project.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+use serde_json::Value;
+
+use crate::common::{ask, command, eventually, run, scratch, up};
+
+const REFUSAL: &str = "is not in a folder of project `a`";
+/// `two` waits until the test has replaced the file that `three` reads.
+const PROPERTY: &str = r#"
+cache = false
+outputs = "file://OWN/out"
+steps.one.run.command = ["sh", "-c", 'echo "{\"value\": \"own\"}" > $CLUSTER_OUTPUT_DIR/report.json']
+steps.one.files.report = "report.json"
+steps.two.run.command = ["sh", "-c", "until [ -e OWN/go ]; do sleep 0.05; done"]
+steps.two.after = "one"
+steps.three.run.command = ["echo", "{steps.one.files.report.value}"]
+steps.three.after = "two"
+"#;
+
+#[test]
+fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
+    let folder = &*scratch();
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("opened");
+    let (dir, own, other) = (&folder.join("c"), &folder.join("a"), &folder.join("b"));
+    for path in [own.join("data"), own.join("code"), other.clone()] {
+        fs::create_dir_all(path).expect("created");
+    }
+    let secret = other.join("secret.json");
+    fs::write(&secret, r#"{"value": "of-b"}"#).expect("written");
+    let _up = up(dir, &[]);
+    let does = |line: &str| {
+        let mut command = command(dir, &Vec::from_iter(line.split(' ')));
+        run(command.current_dir(own.join("code")))
+    };
+    does("user add ada --administrator").expect_code(0);
+    does(&format!("project add a --folder {}", own.display())).expect_code(0);
+    does(&format!("project add b --folder {}", other.display())).expect_code(0);
+    does("roles on").expect_code(0);
+    let start = |name: &str, text: &str| {
+        let file = own.join(format!("{name}.toml"));
+        let text = text.replace("OWN", own.to_str().expect("UTF-8"));
+        fs::write(&file, format!("name = '{name}'\n{text}")).expect("written");
+        let line = format!("--json --project a pipeline run {} --detach", file.display());
+        does(&line).expect_code(0).last_json()["run"].as_str().expect("an id").to_owned()
+    };
+    // The record of a run that has ended.
+    let ended = |id: &str| {
+        eventually("the end of a run", || {
+            let found = ask(dir, &["--json", "get", "pipeline-run", id]).expect_code(0);
+            let phase = found.last_json()["status"]["phase"].clone();
+            (phase == "failed" || phase == "succeeded").then_some(found.stdout)
+        })
+    };
+
+    symlink(other, own.join("away")).expect("linked");
+    let writes = r#"steps.one.run.command = ["sh", "-c", "echo a > $CLUSTER_OUTPUT_DIR/file"]"#;
+    let told = ended(&start("away", &format!("outputs = 'file://OWN/away'\n{writes}")));
+    assert_eq!(fs::read_dir(other).expect("listed").count(), 1, "{told}");
+    assert!(told.contains(REFUSAL), "{told}");
+
+    let id = start("property", PROPERTY);
+    let report = own.join(format!("out/{id}/one/report.json"));
+    eventually("the output in its own folder", || report.exists().then_some(()));
+    fs::remove_file(&report).and_then(|()| symlink(&secret, &report)).expect("replaced");
+    fs::write(own.join("go"), "").expect("written");
+    let told = ended(&id);
+    assert!(told.contains(REFUSAL) && !told.contains("of-b"), "{told}");
+
+    // A link within the project is followed, so the cache sees what it leads to.
+    let reads = |data: &str| format!("steps.one.run = {{ command = 'true', data.in = '{data}' }}");
+    symlink(own.join("go"), own.join("data/inside")).expect("linked");
+    let is_cached = |name: &str| dir.join(format!("store/pipelines/{name}/cache")).exists();
+    ended(&start("inside", &reads("OWN/data")));
+    eventually("its result in the cache", || is_cached("inside").then_some(()));
+    symlink(&secret, own.join("data/outside")).expect("linked");
+    for (name, data) in [("linked", "OWN/data"), ("named", secret.to_str().expect("UTF-8"))] {
+        let told: Value = serde_json::from_str(&ended(&start(name, &reads(data)))).expect("JSON");
+        let miss = told["status"]["steps"]["one"]["cache"].as_str().unwrap_or_default();
+        assert!(miss.contains(REFUSAL) && !is_cached(name), "{told}");
+    }
+
+    let options = "--every 100ms --settle 100ms --existing -- true";
+    does(&format!("--project a trigger create new --objects {}/data {options}", own.display()))
+        .expect_code(0);
+    let trigger = || does("--json --project a trigger show new").last_json()["status"].clone();
+    let refused = eventually("a look", || {
+        Some(trigger()).filter(|it| it["problem"].is_string() || it["runs"].as_u64() > Some(0))
+    });
+    assert!(refused["problem"].as_str().is_some_and(|it| it.contains(REFUSAL)), "{refused}");
+    fs::remove_file(own.join("data/outside")).expect("removed");
+    eventually("a run for its own file", || (trigger()["runs"] == 1).then_some(()));
+}
