@@ -4,5 +4,6 @@ mod built_in;
 mod fence;
 mod hosts;
 mod leader;
+mod names;
 mod sources;
 mod webhooks;

@@ -201,7 +201,7 @@ fn the_key_and_the_programs_of_a4043d3_work_with_roles_and_after_a_renewal() {
     does("roles on");
     let works = |round: &str| {
         assert!(as_member("whoami").expect_code(0).stdout.contains("member of vision"));
-        as_member("job script").expect_code(6);
+        as_member("job @script").expect_code(6);
         // Its program gets credentials of its own.
         let mut own = command(&format!("run --name own-{round} -- sh -c"));
         let own = run(own.arg("\"$COHORT_PROGRAM\" whoami").env("COHORT_KEY", KEY)).expect_code(0);

@@ -51,6 +51,8 @@ BATCHES = re.compile("Batch|LogPoints")
 DESTROYS = re.compile(
     "(?!GET ).*(delete|remove|revoke|stop|/rename|apply|roles off)", re.IGNORECASE
 )
+# A name means the record of the caller's project, so `other` has none.
+ABSENT = re.compile(r"in project .speech.|not ?found|not find|not.exist", re.IGNORECASE)
 BROKEN = "the row is wrong, or its answer does not come: "
 FLOW = "[source]\nuri = 's3://zz-bucket/KEY'"
 KEYS, COOKIES, VALUES = {}, {}, {}
@@ -370,6 +372,7 @@ def rows_of_kind(row):
 
 def mistake(row, caller, answer):
     level = row.level.rstrip("?!")
+    may_be_absent = "?" in row.level or (not answer.is_done and ABSENT.search(answer.text))
     if answer.text.startswith(BROKEN):
         return "has no answer"
     if caller in ALLOWED[level]:
@@ -378,7 +381,7 @@ def mistake(row, caller, answer):
         # Otherwise `other` would miss only what nobody is shown.
         if row.level in ("user", "viewer?") and not answer.is_done:
             return "failed"
-    elif not answer.is_refused and not ("?" in row.level and caller == "other"):
+    elif not answer.is_refused and not (caller == "other" and may_be_absent):
         return "was not refused"
     elif not answer.is_refused and answer.is_done and level != "viewer":
         return "succeeded"
