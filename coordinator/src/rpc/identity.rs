@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use api::caller::{Caller, Front};
 use api::protocol::command::{Apply, Command, Expected};
 use api::protocol::connect::{REVOKED_KEY, TOKEN_KEY};
 use api::protocol::session::{TaskEvent, WorkerMessage};
@@ -24,7 +23,6 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 use tracing::warn;
 
-use crate::leader::leadership::Leadership;
 use crate::rpc::status::refused;
 
 /// What a caller has shown who says that it is a worker.
@@ -129,19 +127,12 @@ impl Claim {
         bound.await.map(drop).map_err(|status| Status::unavailable(status.message().to_owned()))
     }
 
-    /// A worker that has connected with its new files no longer needs the former ones.
-    pub(crate) async fn end_renewal(self, found: RecordOf<WorkerIdentity>, leadership: Leadership) {
-        if found.spec.former.is_none() || found.spec.present != self.hashes {
-            return;
-        }
+    /// The command that drops its former files, if it has shown its new ones.
+    pub(crate) fn end_renewal(&self, found: RecordOf<WorkerIdentity>) -> Option<Command> {
+        found.spec.former.as_ref().filter(|_| found.spec.present == self.hashes)?;
         let spec = json!(IdentitySpec { former: None, ..found.spec });
-        let (expected, worker) = (Expected::Revision(found.revision), self.worker);
-        let apply = Apply { expected, ..Apply::new(WorkerIdentity::NAME, worker.clone(), spec) };
-        let (caller, id) = (Caller::token("").at(Front::Cluster, None), store::nonce());
-        if let Err(status) = leadership.request(caller, Command::Apply(apply), id).await {
-            let why = status.message();
-            warn!(%worker, why, "its former key holds until it connects again");
-        }
+        let apply = Apply::new(WorkerIdentity::NAME, found.name, spec);
+        Some(Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply }))
     }
 }
 

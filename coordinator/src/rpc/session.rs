@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use api::Secret;
+use api::caller::{Caller, Front};
 use api::pb::worker_session_server::WorkerSession;
 use api::pb::{CoordinatorFrame, WorkerFrame};
+use api::protocol::command::Command;
 use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use coordinator_core::SessionId;
 use coordinator_core::members::Members;
@@ -75,14 +77,23 @@ impl WorkerSession for SessionService {
         let (mut handle, writer) = open_session(&leadership.over, members, examine);
         // Only now, because a follower may not know the worker yet.
         handle.claim = Claim::of(&request);
-        if let Some(claim) = handle.claim.clone() {
+        if let Some(claim) = &handle.claim {
             let found = claim.check(&self.peers.raft.records())?;
-            tokio::spawn(claim.end_renewal(found, leadership.clone()));
+            if let Some(command) = claim.end_renewal(found) {
+                tokio::spawn(end_renewal(leadership.clone(), command));
+            }
         }
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
         Ok(Response::new(Box::pin(stream::unfold(writer, Writer::next))))
+    }
+}
+
+async fn end_renewal(leadership: Leadership, command: Command) {
+    let caller = Caller::token("").at(Front::Cluster, None);
+    if let Err(status) = leadership.request(caller, command, store::nonce()).await {
+        warn!(why = status.message(), "the former key of a worker holds until it connects again");
     }
 }
 
