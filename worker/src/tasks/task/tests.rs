@@ -133,7 +133,7 @@ async fn end_of(
     if let Some(order) = order {
         handle.deliver(order);
     }
-    task.live(&mut None).await.expect("it starts")
+    task.live(&mut None, &mut None).await.expect("it starts")
 }
 
 #[tokio::test]
