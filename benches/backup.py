@@ -94,7 +94,7 @@ def back_up(words: str, place: Path) -> int:
 def measure(folder: Path, megabytes: int) -> None:
     store, place, key = folder / "cluster/store", folder / "nightly", folder / "backup.key"
     key.write_text(secrets.token_hex(32))
-    Path("pipeline.toml").write_text("name = 'steps'\n[steps.a]\nrun = 'true'\n")
+    Path("pipeline.toml").write_text("name = 'steps'\n[steps.a.run]\ncommand = 'true'\n")
     with running():
         for words in RECORDS:
             ask(words)
