@@ -362,7 +362,8 @@ impl Driver {
         // raft-rs did not use the snapshot.
         self.received = None;
         // With a snapshot, the next start has the keys before it answers anybody.
-        self.needs_snapshot |= self.load_keys();
+        let is_newer = self.applied.index > self.parts.raw.store().snapshot_position().index;
+        self.needs_snapshot |= self.load_keys() && is_newer;
         self.compact()?;
         self.publish();
         Ok(())
