@@ -100,12 +100,12 @@ impl Claim {
     }
 
     /// The jobs of a worker that cannot confine can read its key. So that key stays with the first project that it names.
-    pub(crate) async fn bind(
+    /// Returns the command that records this.
+    pub(crate) fn bind(
         &self,
         found: RecordOf<WorkerIdentity>,
         isolation: &Isolation,
-        leadership: &Leadership,
-    ) -> Result<(), Status> {
+    ) -> Result<Option<Command>, Status> {
         let worker = &self.worker;
         match &found.spec.project {
             Some(project) if isolation.project.as_ref() != Some(project) => {
@@ -115,16 +115,11 @@ impl Claim {
                 )));
             }
             None if !isolation.can_confine && isolation.project.is_some() => {}
-            _ => return Ok(()),
+            _ => return Ok(None),
         }
         let spec = json!(IdentitySpec { project: isolation.project.clone(), ..found.spec });
         let apply = Apply::new(WorkerIdentity::NAME, worker.clone(), spec);
-        let command =
-            Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply });
-        let bound =
-            leadership.request(Caller::token("").at(Front::Cluster, None), command, store::nonce());
-        // The worker tries again.
-        bound.await.map(drop).map_err(|status| Status::unavailable(status.message().to_owned()))
+        Ok(Some(Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply })))
     }
 
     /// The command that drops its former files, if it has shown its new ones.

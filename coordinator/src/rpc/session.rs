@@ -90,9 +90,14 @@ impl WorkerSession for SessionService {
     }
 }
 
-async fn end_renewal(leadership: Leadership, command: Command) {
+/// Changes the identity of a worker.
+async fn record(leadership: &Leadership, command: Command) -> Result<(), Status> {
     let caller = Caller::token("").at(Front::Cluster, None);
-    if let Err(status) = leadership.request(caller, command, store::nonce()).await {
+    leadership.request(caller, command, store::nonce()).await.map(drop)
+}
+
+async fn end_renewal(leadership: Leadership, command: Command) {
+    if let Err(status) = record(&leadership, command).await {
         warn!(why = status.message(), "the former key of a worker holds until it connects again");
     }
 }
@@ -233,7 +238,11 @@ impl Reader {
         }
         if let Some(claim) = &self.handle.claim {
             let found = claim.check(&self.service.peers.raft.records())?;
-            claim.bind(found, &hello.isolation, &self.leadership).await?;
+            if let Some(command) = claim.bind(found, &hello.isolation)? {
+                // The worker tries again.
+                let bound = record(&self.leadership, command).await;
+                bound.map_err(|status| Status::unavailable(status.message().to_owned()))?;
+            }
         }
         // The leader must not know the secret.
         hello.token = Secret::new("");
