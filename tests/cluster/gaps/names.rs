@@ -29,7 +29,7 @@ class Page(http.server.BaseHTTPRequestHandler):
 server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Page)
 path = os.environ["COHORT_APP_PORT_FILE"]
 with open(path + ".new", "w") as file:
-    file.write(str(server.server_port))
+    print(server.server_port, file=file)
 os.rename(path + ".new", path)
 server.serve_forever()
 "#;

@@ -44,6 +44,11 @@ impl Catalog {
 
     pub(crate) fn named(&self, name: &str) -> Result<(&str, &Experiment)> {
         let found = self.all().find(|(known, _)| known.eq_ignore_ascii_case(name));
+        if self.all().filter(|(_, one)| one.title == name).count() > 1 {
+            return Err(crate::error::ApiError::validation(format!(
+                "the experiment `{name}` exists in several projects: choose one with `cluster env --project`"
+            )));
+        }
         found.ok_or_else(|| missing(EXPERIMENT, name))
     }
 

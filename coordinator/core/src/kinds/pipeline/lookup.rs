@@ -112,6 +112,9 @@ impl<'a> Engine<'a> {
         let meant = |(key, name): (&str, &Value)| {
             let unknown = |_| format!("its {key} is not known before it begins");
             let name = text(&scope.resolve(name).map_err(unknown)?).to_lowercase();
+            let own =
+                |name: api::Name| crate::names::claim_own(self.view.records(), KIND_MODEL, &name);
+            let name = name.parse().map(own).map_or(name.clone(), String::from);
             let versions: Vec<RecordOf<Model>> = self.view.list(KIND_MODEL, &format!("{name}:"));
             if key == NAMES[0] {
                 // A model with a source gets a new version when its data have changed.
