@@ -209,7 +209,7 @@ for host; do
     if [ "$host" = "$last" ]; then wait=1; fi
     secrets=(token host.pem host.key)
     if [ -e "$dir/identities" ] && [ "$services" = cohort@worker ]; then
-        secrets=(--transform 's/^worker-.*\.token$/token/; s/^worker-.*\./host./' "worker-$name".{token,pem,key})
+        secrets=(--transform 's/^worker-.*\.token$/token/;s/^worker-.*\./host./' "worker-$name".{token,pem,key})
     fi
     # shellcheck disable=SC2029
     tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |
