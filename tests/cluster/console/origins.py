@@ -3,6 +3,7 @@
 Arguments: how the host names of apps end, a link that signs in to the console, and its address.
 """
 
+import shutil
 import sys
 from urllib.parse import urlsplit
 
@@ -31,7 +32,8 @@ with sync_playwright() as playwright:
     # No other name is resolved, so nothing leaves this machine.
     rules = "MAP *.apps.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE *.localhost"
     options = [f"--host-resolver-rules={rules}", "--no-proxy-server"]
-    context = playwright.chromium.launch(args=options).new_context()
+    browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=options)
+    context = browser.new_context()
     context.new_page().goto(LINK)
     vision = open_app(context.new_page(), "lab", "vision")
     speech = open_app(context.new_page(), "lab--in-speech", "speech")

@@ -89,7 +89,7 @@ def command_line() -> None:
         same([it["name"] for it in found], ["digits"] * 2)
         assert SEVERAL in ada.run(f"get {kind} digits", 4)
         same(ada.does(f"--project speech get {kind} digits")[0]["project"], "speech")
-    for line in ("logs", "metrics", "checkpoints", "describe", "models", "lineage"):
+    for line in ("logs", "metrics", "checkpoints", "job", "models", "lineage"):
         eve.run(f"{line} digits")
     for line in ("stop digits", "delete digits", "deploy digits", "tag digits a=b", "logs digits"):
         assert SEVERAL in ada.run(line, 4), line
