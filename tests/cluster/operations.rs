@@ -79,6 +79,16 @@ fn lost_workers_stay_listed_also_if_the_leader_is_lost_with_them() {
 }
 
 #[test]
+fn the_workers_of_a_stopped_cluster_are_not_lost() {
+    let folder = scratch();
+    let dir = &folder.join("cluster");
+    up(dir, &["--workers", "3"]).stop();
+    let _up = up(dir, &[]);
+    let all = lines(&ask_json(dir, &["workers", "--all"]).expect_code(0).stdout);
+    assert_eq!([&all[1]["state"], &all[2]["state"]], ["left", "left"]);
+}
+
+#[test]
 fn a_file_makes_users_projects_and_quotas() {
     let folder = &*scratch();
     let (dir, file) = (&folder.join("cluster"), folder.join("team.toml"));

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::protocol::command::Command;
-use api::protocol::session::{CoordinatorMessage, RankOrder};
+use api::protocol::session::{CoordinatorMessage, RankOrder, WorkerMessage};
 use api::random::RandomError;
 use api::records::KIND_WORKER;
 
@@ -451,8 +451,13 @@ impl Term {
             // This only extends leases and other waits.
             self.leader.decide(&self.records, now, Input::WasAway { milliseconds });
         }
-        let changes_workers =
-            matches!(input, Input::Tick | Input::WorkerHello { .. } | Input::WorkerDetached { .. });
+        let changes_workers = matches!(
+            input,
+            Input::Tick
+                | Input::WorkerHello { .. }
+                | Input::WorkerDetached { .. }
+                | Input::WorkerMessage { message: WorkerMessage::Leaving { .. }, .. }
+        );
         let decision = self.leader.decide(&self.records, now, input);
         if let Some(fault) = self.leader.misled() {
             return Err(fault.clone().into());

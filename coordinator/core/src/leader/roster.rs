@@ -75,14 +75,16 @@ impl Leader {
             let entry = self.roster.get(name).filter(|it| is_here(it));
             let is_known =
                 entry.is_some_and(|it| it.host == worker.host && it.slots == worker.slots);
-            let (state, why) = match worker.is_lost {
+            // The cluster may be stopped before the session has ended.
+            let is_gone = worker.is_lost || worker.leave.is_end();
+            let (state, why) = match is_gone {
                 true if entry.is_none() => continue,
                 true if worker.leave.is_announced() => (WorkerState::Left, worker.leave.cause()),
                 true => (WorkerState::Lost, "it has stopped answering"),
                 false if is_known => continue,
                 false => (WorkerState::Attached, ""),
             };
-            let seen = worker.is_lost.then_some(worker.heard);
+            let seen = is_gone.then_some(worker.heard);
             changes.push(recorded(self.view_of(name, worker, 0, now), state, seen, why));
         }
         if self.is_past_grace(now) {
