@@ -187,6 +187,11 @@ impl Group {
         self.signal(&lock(&self.pid), Signal::SIGTERM);
     }
 
+    /// Sends SIGSTOP to all processes, unless the first one has ended.
+    pub(crate) fn suspend(&self) {
+        self.signal(&lock(&self.pid), Signal::SIGSTOP);
+    }
+
     /// The first process moves to another group, which gets the signals from now on.
     pub(crate) fn follow(&self, group: u32, start_ticks: u64) {
         self.followed.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));

@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::config::StoreSection;
@@ -118,6 +118,8 @@ pub(crate) struct Task {
     /// With `--strict`, that of its project, and why the task must end for the sake of the disk.
     fence: Option<Arc<Fence>>,
     disk: watch::Receiver<Option<String>>,
+    /// Its processes, for the thread that watches the disk.
+    processes: Arc<OnceLock<Group>>,
 }
 
 /// The settings of the store for ranks. Credentials that the configuration lacks come from the
@@ -177,6 +179,7 @@ impl Task {
             link,
             fence: None,
             disk: watch::channel(None).1,
+            processes: Arc::default(),
         };
         (task, handle)
     }
@@ -258,6 +261,7 @@ impl Task {
         }
         if let Some(Fenced { fence, disk }) = &*fenced {
             (self.fence, self.disk) = (Some(Arc::clone(fence)), disk.verdict());
+            self.processes = disk.processes();
         }
         if self.program.control.is_socket() {
             // A replica that starts a program of the user has folders, too. They must stay while it runs.
@@ -324,6 +328,7 @@ impl Task {
         let (started, _warm) =
             warm::spawn(&shared.spawner, &shared.warm, launch, &folder, kill).await?;
         let Started { pid, record, guard, control, stdout, stderr, ended } = started;
+        self.processes.get_or_init(|| guard.0.clone());
 
         self.record(record).await?;
         info!(task = %id, pid, "task started");

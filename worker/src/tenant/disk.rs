@@ -9,7 +9,7 @@ mod count;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::shown::bytes;
@@ -20,6 +20,7 @@ use tracing::warn;
 
 use self::count::{Space, Used, count};
 use crate::exec::container::delete_changes;
+use crate::tasks::process::Group;
 use crate::tasks::run_folder::RunFolders;
 
 /// The pause between two looks is the time in which a fast disk could take what a project has left.
@@ -60,6 +61,7 @@ struct Entry {
     workload: Name,
     /// Why it must end.
     verdict: watch::Sender<Option<String>>,
+    processes: Arc<OnceLock<Group>>,
 }
 
 /// Why a project must use less.
@@ -104,7 +106,12 @@ impl Disks {
         workload: Name,
     ) -> io::Result<DiskUse> {
         let project = home.parent().unwrap_or(home).to_owned();
-        let entry = Arc::new(Entry { project, workload, verdict: watch::Sender::new(None) });
+        let entry = Arc::new(Entry {
+            project,
+            workload,
+            verdict: watch::Sender::new(None),
+            processes: Arc::default(),
+        });
         while !self.add(&entry)? {
             tokio::time::sleep(PAUSE_MIN * 5).await;
         }
@@ -136,10 +143,12 @@ impl Disks {
                 state.is_watched = false;
                 return;
             }
+            let is_urgent = is_due && state.taken > state.free / 8;
             drop(state);
-            // Counting takes at most a fifth of a processor, and a hundredth if nothing is wrong.
-            if since >= if is_due { took * 4 } else { RECOUNT.max(took * 100) } {
+            // Unless the disk fills fast, counting takes a fifth of a processor at most, and a hundredth if nothing is wrong.
+            if is_urgent || since >= if is_due { took * 4 } else { RECOUNT.max(took * 100) } {
                 self.enforce();
+                continue;
             }
             let pause = Duration::from_millis(room / BYTES_PER_MS);
             std::thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
@@ -200,6 +209,10 @@ impl Disks {
         let goes_on = |name: &Name| tasks.iter().any(|it| it.workload == *name && !is_killed(it));
         let kill = |victim: Victim| {
             for task in tasks.iter().filter(|it| victim.includes(&it.workload) && !is_killed(it)) {
+                // Before the kill, its open files are noted, which takes too long.
+                if let Some(group) = task.processes.get() {
+                    group.suspend();
+                }
                 warn!(workload = %task.workload, why = excess.why, "killing a task");
                 task.verdict.send_replace(Some(excess.why.clone()));
             }
@@ -218,8 +231,8 @@ impl Disks {
         // Its next task needs some room.
         let home = excess.is_at_fault.then_some("home");
         for part in ["models", "built-in", "home/.cache"].into_iter().chain(home) {
-            if used.own > excess.limit / 2 {
-                let folder = project.join(part);
+            let folder = project.join(part);
+            if used.own > excess.limit / 2 && folder.symlink_metadata().is_ok() {
                 warn!(folder = %folder.display(), why = excess.why, "deleting files of a project");
                 if let Err(error) = delete_changes(&folder) {
                     warn!(folder = %folder.display(), %error, "cannot delete a folder");
@@ -239,6 +252,11 @@ impl DiskUse {
             verdict.mark_changed();
         }
         verdict
+    }
+
+    /// Where the task names its processes, once it has started.
+    pub(crate) fn processes(&self) -> Arc<OnceLock<Group>> {
+        Arc::clone(&self.entry.processes)
     }
 
     /// After the task: if it may have left too much, that is deleted before another one starts.
