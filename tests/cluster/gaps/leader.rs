@@ -83,13 +83,13 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     }
 
     let options = "--every 100ms --settle 100ms --existing -- true";
-    does(&format!("--project a trigger create new --objects {}/data {options}", own.display()))
-        .expect_code(0);
-    let trigger = || does("--json --project a trigger show new").last_json()["status"].clone();
-    let refused = eventually("a look", || {
-        Some(trigger()).filter(|it| it["problem"].is_string() || it["runs"].as_u64() > Some(0))
-    });
-    assert!(refused["problem"].as_str().is_some_and(|it| it.contains(REFUSAL)), "{refused}");
+    let create =
+        format!("--project a trigger create new --objects {}/data {options}", own.display());
+    assert!(does(&create).expect_code(2).stderr.contains(REFUSAL));
     fs::remove_file(own.join("data/outside")).expect("removed");
-    eventually("a run for its own file", || (trigger()["runs"] == 1).then_some(()));
+    does(&create.replace(" new ", " own ")).expect_code(0);
+    eventually("a run for its own file", || {
+        let found = does("--json --project a trigger show own").last_json();
+        (found["status"]["runs"] == 1).then_some(())
+    });
 }

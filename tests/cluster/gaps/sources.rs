@@ -89,7 +89,7 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     is_closed_to_eve(&of_ann, &ann.0);
     assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
     // Whoever may read a run can repeat it in another project.
-    does(root, "--project b rerun of-ann --name again");
+    does(root, "rerun of-ann --name again");
 
     let import = |at: &Path, name: &str| {
         let many = format!("s3://cohort/projects/{name}/models");
