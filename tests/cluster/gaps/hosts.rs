@@ -212,7 +212,7 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
         does(&root, "predict talk --text fn --max-tokens 2", 0);
     }
     assert!(!does(&root, "logs talk", 0).stdout.contains("was not checked"));
-    let endpoint = does(&root, "--json get endpoint talk", 0).stdout;
+    let endpoint = does(&root, "--json get replicas talk", 0).stdout;
     let replica = endpoint.rsplit_once(&format!("\"{ADDRESS}:")).expect(&endpoint).1;
     let port = replica.split('"').next().expect("a port");
     let ping = |certificate: &str| {
