@@ -39,6 +39,7 @@ pub use host::network::nccl_environment;
 pub use host::procfs;
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use provenance::git::{git_changes, git_state};
+pub use tasks::app::has_issued_keys;
 pub use tasks::program::standalone::Standalone;
 pub use tenant::built_in::confine;
 pub use worker::{Worker, WorkerOptions};

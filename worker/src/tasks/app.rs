@@ -88,11 +88,9 @@ impl Access {
         Ok(self)
     }
 
-    /// A worker with an identity and without keys for S3 gets short-lived ones, if the store has a role.
+    /// See [`has_issued_keys`].
     pub(crate) fn use_issuer(&self, own: &Secret, s3: &mut S3Section) {
-        let is_wanted = !s3.role.is_empty() && s3.access_key_id.is_empty();
-        let tunnel = self.tunnel.as_ref().filter(|_| is_wanted);
-        if let Some((tunnel, _)) = tunnel.zip(store::WorkerKey::parse(own.reveal())) {
+        if let Some(tunnel) = self.tunnel.as_ref().filter(|_| has_issued_keys(own, s3)) {
             let (url, key_file) = (tunnel.url.clone(), self.token_file.clone());
             s3.issuer = Some(Issuer { url, key: None, key_file, grant: String::new() });
         }
@@ -102,6 +100,13 @@ impl Access {
     pub(crate) fn coordinators(&self) -> Vec<Address> {
         AddressBook::new(&self.dir, &self.coordinators).addresses()
     }
+}
+
+/// A worker with an identity and without keys for S3 gets short-lived ones, if the store has a role.
+pub fn has_issued_keys(own: &Secret, s3: &S3Section) -> bool {
+    !s3.role.is_empty()
+        && s3.access_key_id.is_empty()
+        && store::WorkerKey::parse(own.reveal()).is_some()
 }
 
 /// The private folder of an app. For `cluster`, it is that of a cluster on other hosts.

@@ -98,8 +98,11 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         config.validate()?;
     }
     probe_data_plane(&config)?;
-    check_store_key(&config).await?;
     let token = read_token(&config.cluster.token_file)?;
+    // A worker with short-lived keys gets them only when it runs.
+    if !worker::has_issued_keys(&token, &config.store.s3) {
+        check_store_key(&config).await?;
+    }
     let own = store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
     let configured = own.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
     let name = worker_name(args.name.as_deref(), &configured)?;
