@@ -207,7 +207,8 @@ fn the_key_and_the_programs_of_a4043d3_work_with_roles_and_after_a_renewal() {
         let own = run(own.arg("\"$COHORT_PROGRAM\" whoami").env("COHORT_KEY", KEY)).expect_code(0);
         assert!(own.stdout.contains("vision"), "{own:?}");
         assert!(does(&format!("rerun script --name again-{round} --follow")).contains("last line"));
-        does("pipeline run report --fresh");
+        // The saved one names the store where the archive was made.
+        does("pipeline run report/pipeline.toml --fresh");
         let predict = || run(command("predict reader --input sample.json").current_dir(folder));
         eventually("an answer", || (predict().code == 0).then_some(()));
     };

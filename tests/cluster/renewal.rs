@@ -303,7 +303,13 @@ fn keys_and_secrets_outlive_a_coordinator_that_is_down_a_restart_and_a_restore()
     coordinators.push(hosts.coordinator(3));
     eventually("the third", || (needs(&root, "token") == json!(["worker w1"])).then_some(()));
     does(&root, "token retire --force", 0);
-    stranded.finish().expect_code(DENIED);
+    eventually("the worker's refusal", || {
+        ask(&root, &["audit"]).stdout.contains("wrong cluster token").then_some(())
+    });
+    // It comes back as soon as it has the new token.
+    fs::copy(hosts.file("admin", "token"), hosts.file("w1", "token")).expect("copied");
+    run_with_secret("back", "true");
+    stranded.stop();
 
     coordinators.iter_mut().for_each(Running::kill);
     let _coordinators = [1, 2, 3].map(|node| hosts.coordinator(node));
