@@ -59,13 +59,13 @@ impl Reader<'_> {
             own.roles = [(project.to_owned(), Role::Viewer)].into();
             own.is_administrator = false;
         }
-        let may_be_any = meaning == Meaning::Plain && !rights.is_administrator;
-        let found = match find(commands, &own, kind, name).await {
+        let may_be_any = !matches!(meaning, Meaning::In(_)) && !rights.is_administrator;
+        let (found, is_own) = match find(commands, &own, kind, name).await {
             Err(missing) if missing.code() == tonic::Code::NotFound && may_be_any => {
                 let all = Rights { is_administrator: true, ..Rights::default() };
-                find(commands, &all, kind, name).await.map_err(|_| missing)?
+                (find(commands, &all, kind, name).await.map_err(|_| missing)?, false)
             }
-            found => found?,
+            found => (found?, true),
         };
         let records = commands.raft.records();
         for source in &found.1 {
@@ -76,7 +76,10 @@ impl Reader<'_> {
                 Action::Workload(Role::Viewer, source.id.as_str()),
             )?;
         }
-        Ok(found)
+        match meaning {
+            Meaning::Foreign(text) if !is_own => Err(Status::not_found(text)),
+            _ => Ok(found),
+        }
     }
 }
 

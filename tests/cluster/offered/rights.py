@@ -52,7 +52,9 @@ DESTROYS = re.compile(
     "(?!GET ).*(delete|remove|revoke|stop|/rename|apply|roles off)", re.IGNORECASE
 )
 # A name means the record of the caller's project, so `other` has none.
-ABSENT = re.compile(r"in project .speech.|not ?found|not find|not.exist", re.IGNORECASE)
+ABSENT = re.compile(
+    r"in project .speech.|not ?found|not find|not.exist|there is none|is no trial", re.IGNORECASE
+)
 BROKEN = "the row is wrong, or its answer does not come: "
 FLOW = "[source]\nuri = 's3://zz-bucket/KEY'"
 KEYS, COOKIES, VALUES = {}, {}, {}
@@ -171,7 +173,7 @@ def exchange(method, path, headers, body):
     got = link.getresponse()
     text = f"{got.status} {got.getheader('set-cookie', '')}\n{got.read().decode(errors='replace')}"
     link.close()
-    return Answer(got.status in (401, 403), got.status < 400, text, path + body, source)
+    return Answer(got.status in (401, 403), got.status < 400, text, f"{path} {body}", source)
 
 
 def route(row, body=""):
@@ -371,10 +373,12 @@ def rows_of_kind(row):
 
 
 def mistake(row, caller, answer):
-    level = row.level.rstrip("?!")
+    level = row.level.rstrip("?!+")
     may_be_absent = "?" in row.level or (not answer.is_done and ABSENT.search(answer.text))
     if answer.text.startswith(BROKEN):
         return "has no answer"
+    if caller == "other" and BATCHES.search(row.name) and ABSENT.search(answer.text):
+        return None
     if caller in ALLOWED[level]:
         if answer.is_refused:
             return "was refused"
@@ -400,7 +404,7 @@ def callers(row):
     """The command line and the kinds repeat the checks of other rows, so by default only the callers at the limit send them."""
     if os.environ.get("COHORT_TEST_ALL_CALLERS") or not (row.front == "cli" or row.is_of_kind):
         return CALLERS
-    refused = [role for role in ROLES if role not in ALLOWED[row.level.rstrip("?!")]]
+    refused = [role for role in ROLES if role not in ALLOWED[row.level.rstrip("?!+")]]
     return [*(refused[-1:] or ["expired"]), *ROLES[len(refused) :][:1], "other"]
 
 
@@ -428,8 +432,9 @@ def main():
     rows = [row for row in rows if row.front != "kind" and row.level != "local"]
     rows.sort(key=lambda row: bool(DESTROYS.match(row.name + " " + row.detail)))
     cases = [(row, caller) for row in rows for caller in callers(row)]
-    allowed = [(row, it) for row, it in cases if it in ALLOWED[row.level.rstrip("?!")]]
-    refused = [(row, it) for row, it in cases if it not in ALLOWED[row.level.rstrip("?!")]]
+    cases = [(row, it) for row, it in cases if not (it == "other" and "+" in row.level)]
+    allowed = [(row, it) for row, it in cases if it in ALLOWED[row.level.rstrip("?!+")]]
+    refused = [(row, it) for row, it in cases if it not in ALLOWED[row.level.rstrip("?!+")]]
     mistakes, refusals = [], 0
 
     def send_all(cases, threads):

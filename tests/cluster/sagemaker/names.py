@@ -31,6 +31,7 @@ class User:
         key, secret = self.key.split(".")
         keys = {"aws_access_key_id": key, "aws_secret_access_key": secret}
         self.sagemaker = boto3.client("sagemaker", endpoint_url=URL, **keys)
+        self.features = boto3.client("sagemaker-featurestore-runtime", endpoint_url=URL, **keys)
         self.runtime = boto3.client("sagemaker-runtime", endpoint_url=URL, **keys)
 
     def run(self, line: str, code: int = 0) -> str:
@@ -159,16 +160,30 @@ def mlflow() -> None:
 
 
 def console() -> None:
-    for path in ("/runs/digits", "/records/endpoint/digits", "/records/model/digits:1"):
+    for path in ("/runs", "/records/endpoint/digits", "/records/model/digits:1"):
         assert "digits--in-speech" in eve.page(path), path
-        assert "digits--in-speech" not in ann.page(path) + ada.page(path), path
+        assert "digits--in-speech" not in ann.page(path), path
+    assert "digits--in-speech" not in ada.page("/records/endpoint/digits")
+    assert "digits--in-speech" in ada.page("/runs/digits--in-speech")
+
+
+def features() -> None:
+    for value, user in enumerate((ann, eve)):
+        columns = "--feature id:integer --feature at:float --feature value:integer"
+        user.does(f"features create digits --id id --time at {columns}")
+        values = {"id": "1", "at": "1", "value": str(value)}
+        record = [{"FeatureName": name, "ValueAsString": it} for name, it in values.items()]
+        user.features.put_record(FeatureGroupName="digits", Record=record)
+    for value, user in enumerate((ann, eve)):
+        for found in (
+            user.does("features get digits 1"),
+            user.got("/features/digits/records?id=1"),
+        ):
+            assert f'"value": {value}' in json.dumps(found), found
 
 
 def automation() -> None:
-    for value, user in enumerate((ann, eve)):
-        (FOLDER / "code/rows.csv").write_text(f"id,at,value\n1,1,{value}\n")
-        user.does(f"features create digits --id id --time at --from {FOLDER}/code/rows.csv")
-        assert f"{value}" in json.dumps(user.does("features get digits 1 --feature value"))
+    for user in (ann, eve):
         user.does("trigger create seen --on model --filter name=best -- true")
         user.does("schedule run --name nightly --every 365d -- true")
         user.does("schedule trigger nightly")
@@ -178,8 +193,6 @@ def automation() -> None:
         for name in ("nightly", "seen"):
             while not any(it["name"] == name for it in user.does("get command")):
                 time.sleep(0.1)
-    records = [it.got("/features/digits/records?id=1") for it in (ann, eve)]
-    assert records[0] != records[1], records
 
 
 def deletion() -> None:
@@ -203,5 +216,5 @@ for setup in [
 ]:
     cluster(*setup.split())
 ada, ann, bob, eve = map(User, ("ada", "ann", "bob", "eve"))
-for part in (command_line, gateway, sagemaker, mlflow, console, automation, deletion):
+for part in (command_line, gateway, sagemaker, mlflow, console, features, automation, deletion):
     part()

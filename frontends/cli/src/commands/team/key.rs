@@ -119,14 +119,15 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
         }
     };
     let user = args.user.map(String::from).unwrap_or_default();
-    let is_missing = match &args.endpoint {
-        Some(name) => {
-            matches!(client.record::<Endpoint>(name.as_str()).await, Err(ClientError::NotFound(_)))
-        }
-        None => false,
+    let chosen = global.project.as_ref().map_or("", Name::as_str);
+    let found = match &args.endpoint {
+        Some(name) => Some(client.in_project(chosen).record::<Endpoint>(name.as_str()).await),
+        None => None,
     };
+    let is_missing = matches!(found, Some(Err(ClientError::NotFound(_))));
+    let is_chosen = matches!(&found, Some(Ok(it)) if it.project() == chosen);
     // Otherwise it is for the first project that deploys an endpoint of this name.
-    let project = global.project.as_ref().filter(|_| is_missing).map(Name::to_string);
+    let project = global.project.as_ref().filter(|_| is_missing || is_chosen).map(Name::to_string);
     let (endpoint, rate) = (args.endpoint, args.rate.map(NonZeroU32::get));
     let spec = KeySpec { user, expires_ms, endpoint, rate, project };
     let (key, text) = client.create_key(args.label, &spec).await?;
