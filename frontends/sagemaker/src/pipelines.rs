@@ -270,7 +270,8 @@ fn check_version(saved: &Saved, request: &Value) -> Result<()> {
 /// Selects the runs of a pipeline, but not those of a deleted one with its name.
 fn runs_of(saved: &Saved) -> Vec<Condition> {
     vec![
-        Condition::new("pipeline", Operator::Equal, saved.id.as_str()),
+        // With `Equal` it would be a name, which several projects can have.
+        Condition::new("pipeline", Operator::In, vec![saved.id.as_str()]),
         Condition::new("created", Operator::GreaterOrEqual, saved.created_ms),
     ]
 }

@@ -193,6 +193,9 @@ def automation() -> None:
         for name in ("nightly", "seen"):
             while not any(it["name"] == name for it in user.does("get command")):
                 time.sleep(0.1)
+    for kind in ("pipeline", "schedule", "trigger", "features"):
+        same(len(ada.does(f"{kind} list")), 2)
+    same(len(ada.sagemaker.list_pipelines()["PipelineSummaries"]), 2)
 
 
 def deletion() -> None:

@@ -382,6 +382,14 @@ pub fn leave(id: &str) -> ! {
 /// The latest runs, the newest first.
 async fn runs(client: &ClusterClient, pipeline: Option<&str>, most: u32) -> Result<Vec<Entry>> {
     let filter = pipeline.map(|name| Condition::new("pipeline", Operator::Equal, name));
+    runs_where(client, filter, most).await
+}
+
+async fn runs_where(
+    client: &ClusterClient,
+    filter: Option<Condition>,
+    most: u32,
+) -> Result<Vec<Entry>> {
     let (kinds, filter) = (vec![KIND_PIPELINE_RUN.into()], Vec::from_iter(filter));
     let query = Query { kinds, filter, descending: true, limit: Some(most), ..Query::default() };
     Ok(client.entries(&query).await?.0)
@@ -402,8 +410,10 @@ async fn list(global: &Global) -> Result<()> {
     let query = Query { kinds: vec![KIND_PIPELINE.into()], ..Query::default() };
     let mut all = Vec::new();
     for listed in client.query_all::<RecordOf<Pipeline>>(query).await? {
-        let RecordOf::<Pipeline> { name, spec, status, revision, .. } = listed.record;
-        let last = runs(&client, Some(name.as_str()), 1).await?.pop();
+        let RecordOf::<Pipeline> { id, name, spec, status, revision, .. } = listed.record;
+        // With `Equal` it would be a name, which several projects can have.
+        let own = Condition::new("pipeline", Operator::In, vec![id]);
+        let last = runs_where(&client, Some(own), 1).await?.pop();
         all.push(json!({
             "pipeline": name, "description": spec.description, "steps": spec.definition.steps.len(),
             "revision": revision, "saved_ms": status.changed_ms,
