@@ -142,7 +142,7 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
     let (_up, _) = up_with_config(folder, "", 1);
     assert_eq!(records(&dir), expected);
     as_ann(&["job", "small"]).expect_code(0);
-    assert_says(line(&dir, "doctor"), 0, "`nightly` is stopped");
+    assert_eq!(does("get backup-schedule nightly").last_json()["desired"], "stopped");
     assert!(size() >= 9);
     assert_eq!(does("backup-schedule run").last_json()["number"], 5);
     fs::remove_file(data.join("large")).expect("removed");
