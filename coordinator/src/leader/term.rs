@@ -481,6 +481,11 @@ impl Term {
             transaction.writes.extend(effects.iter().filter_map(note_of));
             self.commit(transaction, request_id)?;
         }
+        if effects.iter().any(effects::starts_queue)
+            && let Some(transaction) = crate::journal::name_folder(&self.records)
+        {
+            self.commit(transaction, None)?;
+        }
         if !effects.is_empty() {
             let version = self.records.applied();
             self.then(move |term| {

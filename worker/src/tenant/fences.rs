@@ -115,7 +115,8 @@ impl Fences {
         let variables =
             std::env::vars_os().filter(|(name, _)| is_passed_on(&name.to_string_lossy()));
         let variables = Vec::from_iter(variables.filter_map(|(_, value)| value.into_string().ok()));
-        let store = &shared.store;
+        let mut store = shared.store.clone();
+        store::settle_s3(&mut store);
         let own = [&shared.tracking_url, &tenant.url, &store.s3.endpoint, &store.gcs.endpoint];
         let tunnel = shared.access.tunnel.as_ref().map(|tunnel| &tunnel.url);
         let urls = own.into_iter().chain([&store.azure.endpoint]).chain(tunnel).chain(&variables);

@@ -19,6 +19,14 @@ use crate::leader::adopt::find_unrecorded;
 use crate::leader::hub_tokens;
 use crate::rpc::identity;
 
+/// Whether it starts a replica that must be told the folder of its queue, which needs a name first.
+pub(super) fn starts_queue(effect: &Effect) -> bool {
+    let Effect::Send { message: CoordinatorMessage::Start { assignment, .. }, .. } = effect else {
+        return false;
+    };
+    matches!(&**assignment, Assignment::Serve(serve) if serve.serving.asynchronous.is_some())
+}
+
 impl Term {
     /// `version`: that of the records that were written with the effect.
     pub(super) fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
