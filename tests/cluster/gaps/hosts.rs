@@ -229,3 +229,20 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
     };
     assert_eq!([ping("host"), ping("worker-w2")], ["200", "403"]);
 }
+
+#[test]
+fn a_pool_revokes_a_machine_that_has_disappeared_and_no_other() {
+    let folder = &*scratch();
+    let dir = &folder.join("c");
+    let _up = crate::common::up_with_slots(dir, 1, &[]);
+    does(dir, "user add --administrator ada", 0);
+    does(dir, "roles on", 0);
+    let files = folder.join("files");
+    does(dir, &format!("certs --output {} --workers pool-0123456789a,w9", files.display()), 0);
+    let line = "capacity --max 1 --every 1s --start-timeout 1s true";
+    let _pool = start(dir, &Vec::from_iter(line.split(' ')));
+    let left = eventually("the revocation", || {
+        Some(does(dir, "get worker-identity", 0).stdout).filter(|it| !it.contains("pool-"))
+    });
+    assert!(left.contains("w9"), "{left}");
+}

@@ -205,7 +205,7 @@ async fn list(args: &Capacity, access: &Access) -> Result<BTreeSet<Name>> {
     Ok(words.filter_map(|word| word.parse().ok()).collect())
 }
 
-/// A machine that is gone must not keep its identity, and the next one may have its name.
+/// A machine that is gone must not keep its identity.
 async fn revoke(client: &ClusterClient, name: &Name) {
     if client.record::<WorkerIdentity>(name.as_str()).await.is_ok()
         && let Err(error) = super::identities::remove(client, name.as_str()).await
@@ -225,16 +225,23 @@ async fn round(
     // In this order, work that is placed in between gets no machine of its own.
     let workers = client.workers().await.inspect_err(|_| scaler.leader_failed())?;
     let waiting = client.queue().await?.waiting;
+    // A cloud can take a machine back by itself. A leader of an earlier release knows no identities.
+    for found in client.all::<WorkerIdentity>().await.unwrap_or_default() {
+        let is_there = listed.contains(&found.name)
+            || workers.iter().any(|it| it.name == found.name && it.attached);
+        let is_new =
+            api::now_ms().saturating_sub(found.created_ms) < args.start_timeout.as_millis();
+        if scaler.owns(&found.id) && !is_there && !is_new {
+            revoke(client, &found.name).await;
+        }
+    }
     let mut failure = None;
     for step in scaler.decide(listed, &workers, &waiting, Millis(api::now_ms())) {
         let (event, name, reason, done) = match &step {
             Step::Start(name) => {
                 let done = match failure.take() {
                     Some(earlier) => Err(earlier),
-                    None => {
-                        revoke(client, name).await;
-                        args.call(access, "start", name.as_str()).await.map(drop)
-                    }
+                    None => args.call(access, "start", name.as_str()).await.map(drop),
                 };
                 if done.is_err() {
                     scaler.start_failed(name, Millis(api::now_ms()));
