@@ -79,7 +79,7 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
     run(Command::new("grep").args(["-rF", SECRET]).arg(&own)).expect_code(1);
 
     let data = "channels.train.uri=s3://vision/text.txt";
-    does(&format!("submit {} --project vision --set {data}", job.display()));
+    does(&format!("submit {} --follow --project vision --set {data}", job.display()));
     does("deploy small --project vision");
     let line =
         ["run", "--project", "vision", "--data", "in=s3://vision/text.txt", "--", "sh", "-c"];

@@ -21,7 +21,7 @@ fn a_webhook_goes_only_to_the_addresses_that_an_administrator_allows() {
     let create = |host: &str, code| {
         does(
             &format!(
-                "trigger create tell --on project --secret KEY --webhook http://{host}:{port}/"
+                "trigger create tell --on command --secret KEY --webhook http://{host}:{port}/"
             ),
             code,
         )
@@ -33,7 +33,7 @@ fn a_webhook_goes_only_to_the_addresses_that_an_administrator_allows() {
     does("roles allow-webhooks *", 0);
     create("127.0.0.1", 2);
     create("localhost", 0);
-    does("project add vision", 0);
+    does("run --detach -- true", 0);
     eventually("a refused attempt", || {
         ask_json(at, &["trigger", "show", "tell"]).stdout.contains("has no address").then_some(())
     });
