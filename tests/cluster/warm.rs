@@ -9,6 +9,7 @@ use nix::unistd::{Pid, geteuid};
 use serde_json::Value;
 use worker::procfs::{Stat, processes};
 
+use crate::common::network::own_network;
 use crate::common::{
     Running, ask, command, eventually, repository, run, scratch, status, up_with_slots,
 };
@@ -207,12 +208,22 @@ fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
 
 #[test]
 fn with_roles_on_the_server_is_of_the_project() {
+    restarts_warm_after("roles on");
+}
+
+#[test]
+fn with_strict_roles_a_restart_is_still_warm() {
+    let Some(_network) = own_network() else { return };
+    restarts_warm_after("roles on --strict");
+}
+
+fn restarts_warm_after(line: &str) {
     let folder = &*scratch();
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("opened");
     let site = Site::new(folder, 1);
     site.does("user add ada --administrator");
     site.does(&format!("project add a --folder {}", site.code.display()));
-    site.does("roles on");
+    site.does(line);
     site.case("plain", "--project a");
     let server = site.server("plain");
     let (cold, warm) = (site.facts("plain", 1, 1).remove(0), site.restart("plain", 1, 1));
