@@ -192,7 +192,9 @@ async fn answer_keys(
     }
     let is_probe = request.uri().path() == HTTP_PROBE_PATH && !is_for_aws(&request);
     let has_key = bearer(request.headers()).is_some_and(|text| gate.identify(text).is_some());
-    if !(is_probe || has_key || is_for_aws(&request)) {
+    // This route also takes the key of a worker.
+    let is_for_keys = request.uri().path() == store::issued::PATH;
+    if !(is_probe || has_key || is_for_keys || is_for_aws(&request)) {
         return next.run(request).await;
     }
     if is_stranger {
