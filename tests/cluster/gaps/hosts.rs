@@ -237,9 +237,9 @@ fn a_pool_revokes_a_machine_that_has_disappeared_and_no_other() {
     let _up = crate::common::up_with_slots(dir, 1, &[]);
     does(dir, "user add --administrator ada", 0);
     does(dir, "roles on", 0);
-    let files = folder.join("files");
+    let files = dir.join("tls");
     does(dir, &format!("certs --output {} --workers pool-0123456789a,w9", files.display()), 0);
-    let line = "capacity --max 1 --every 1s --start-timeout 1s true";
+    let line = "capacity --max 1 --every 200ms --start-timeout 1s true";
     let _pool = start(dir, &Vec::from_iter(line.split(' ')));
     let left = eventually("the revocation", || {
         Some(does(dir, "get worker-identity", 0).stdout).filter(|it| !it.contains("pool-"))

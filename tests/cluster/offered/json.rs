@@ -253,7 +253,7 @@ impl Fields<'_> {
         self.run("roles close", "s3://backups/monday");
         self.run("roles open", "s3://backups/monday");
         self.run("roles on", "");
-        self.run("certs", "--output identities --workers w9");
+        self.run("certs", "--output cluster/tls --workers w9");
         self.run("revoke", "w9");
         for change in ["roles show", "roles off"] {
             self.run(change, "");
