@@ -127,6 +127,20 @@ impl Gate {
         found.spec.has_key(&key.hash).then_some(key.worker)
     }
 
+    /// Asks whether it would know of a revocation.
+    ///
+    /// # Errors
+    /// If this coordinator is cut off.
+    pub fn check_leader(&self) -> Result<(), Refused> {
+        if self.0.source.is_cut_off() {
+            return Err(Refused::unavailable(
+                "this coordinator has had no leader for longer than coordinator.cut_off_after, so it cannot know \
+                 whether a key was revoked: use another coordinator, or start those that are down",
+            ));
+        }
+        Ok(())
+    }
+
     /// This coordinator's records.
     pub fn records(&self) -> Arc<Records> {
         self.0.source.records()
@@ -155,15 +169,8 @@ impl Gate {
         let granted = granted.map_err(|refused| self.noted(&caller, what, "", refused))?;
         // A key may have been revoked meanwhile. Running jobs need no leader, and monitoring must be able to see its loss.
         let is_revocable = !matches!(caller.proof, Proof::Token | Proof::Job(_));
-        if is_revocable
-            && granted.rights.are_roles_on
-            && caller.front != Front::Metrics
-            && self.0.source.is_cut_off()
-        {
-            return Err(Refused::unavailable(
-                "this coordinator has had no leader for longer than coordinator.cut_off_after, so it cannot know \
-                 whether a key was revoked: use another coordinator, or start those that are down",
-            ));
+        if is_revocable && granted.rights.are_roles_on && caller.front != Front::Metrics {
+            self.check_leader()?;
         }
         if let (Some(rate), Proof::Key(key)) = (granted.rights.rate, &caller.proof) {
             let is_within = lock(&self.0.rates).take(key, rate, self.0.begun.elapsed());
