@@ -73,7 +73,7 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     let (root, _, _coordinators) = start_cluster(folder, 3);
     does(&root, "project add vision", 0);
     does(&root, "roles on", 0);
-    invite(&root, "open", "invite");
+    invite(&root, "open", "invite --uses 5");
     let worker = join(folder, "w1", "open", "w1");
     wait_for_workers(&root, 1);
     let own = folder.join("w1");

@@ -48,7 +48,7 @@ pub struct Invite {
     /// How long the invitation is valid. Hosts that have joined stay in the cluster.
     #[arg(long, default_value = "1h", value_name = "TIME")]
     pub valid: Span,
-    /// How many hosts can join with it, at most 300 [default: 100 while roles are on, else any number].
+    /// How many hosts can join with it, at most 300 [default: 100 while roles are strict, else any number].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=300))]
     pub uses: Option<u32>,
 }

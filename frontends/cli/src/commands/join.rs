@@ -62,7 +62,7 @@ pub(super) fn authority(access: &Access) -> Result<Option<(String, Authority)>> 
     Ok(Some((text, Authority::open(folder)?)))
 }
 
-/// An invitation, with a certificate that expires, too. Without `uses`, it has `default` of them while roles are on.
+/// An invitation, with a certificate that expires, too. Without `uses`, it has `default` of them while roles are strict.
 pub(super) async fn invitation(
     access: &Access,
     valid: Span,
@@ -72,10 +72,13 @@ pub(super) async fn invitation(
     let (token, authority) = (access.cluster_token()?, authority(access)?);
     let asked = async {
         let client = access.connect().await?.in_project("");
-        Ok::<_, CliError>((client.whoami().await?.are_roles_on, client))
+        Ok::<_, CliError>((client.whoami().await?, client))
     };
     let counted = match asked.await {
-        Ok((are_on, client)) => uses.or(are_on.then_some(default)).map(|it| (client, it, are_on)),
+        // Scripts for earlier releases count on the token, unless they are strict or limit the uses.
+        Ok((rights, client)) => uses
+            .or(rights.are_roles_strict.then_some(default))
+            .map(|uses| (client, uses, rights.are_roles_on)),
         Err(error) if uses.is_none() => {
             eprintln!(
                 "warning: the invitation gives the cluster's token, and strict roles refuse it: {}",

@@ -7,8 +7,9 @@ use crate::records::Records;
 use crate::text::quoted;
 
 const RULES_MAX: usize = 1_000;
-/// IPv4's networks that are not the internet's: RFC 6890, and multicast.
-const PRIVATE: [&str; 10] = [
+/// IPv4's networks that are not the internet's: RFC 6890, multicast, and the host of a machine at Azure.
+const PRIVATE: [&str; 11] = [
+    "168.63.129.16/32",
     "0.0.0.0/8",
     "10.0.0.0/8",
     "100.64.0.0/10",
