@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, chown, symlink};
+use std::os::unix::fs::{OpenOptionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -134,7 +134,8 @@ impl Confinement {
         // Programs open these pipes again, for example as `/dev/stdout`.
         for pipe in [1, 2].into_iter().chain(plan.replica.as_ref().map(|replica| replica.pipe)) {
             let path = format!("/proc/self/fd/{pipe}");
-            if fs::metadata(&path).is_ok_and(|found| found.file_type().is_fifo()) {
+            // A confined replica chooses them, and could pass a named pipe of the host.
+            if fs::read_link(&path).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:")) {
                 chown(path, Some(jail.user.id), None)?;
             }
         }

@@ -228,11 +228,12 @@ impl Disks {
             // Killed tasks save their files before they leave.
             return !tasks.iter().any(is_killed);
         }
-        // Its next task needs some room.
-        let home = excess.is_at_fault.then_some("home");
-        for part in ["models", "built-in", "home/.cache"].into_iter().chain(home) {
+        // Its next task needs some room. Only the caches can be made again, so the home stays for as long as it can.
+        let caches = ["models", "built-in", "home/.cache"].map(|part| (part, excess.limit / 2));
+        let home = excess.is_at_fault.then_some(("home", excess.limit / 10 * 9));
+        for (part, most) in caches.into_iter().chain(home) {
             let folder = project.join(part);
-            if used.own > excess.limit / 2 && folder.symlink_metadata().is_ok() {
+            if used.own > most && folder.symlink_metadata().is_ok() {
                 warn!(folder = %folder.display(), why = excess.why, "deleting files of a project");
                 if let Err(error) = delete_changes(&folder) {
                     warn!(folder = %folder.display(), %error, "cannot delete a folder");
