@@ -18,7 +18,7 @@ use coordinator_core::moved::{self, Base, Move};
 use coordinator_core::restored::Restored;
 use serde_json::json;
 use store::Store;
-use store::repository::{Repository, Snapshot};
+use store::repository::{Head, Repository};
 use tokio::net::TcpStream;
 
 use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
@@ -84,11 +84,14 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         ));
     }
     let mut folder = Folder::open(&config.store, &args.backup)?;
+    let mut missing = Vec::new();
     if let Some(repository) = open_repository(&folder, args).await? {
         if args.list {
             return list(global, &repository).await;
         }
-        folder = folder.of_snapshot(choose(global, &repository, &config, args).await?);
+        let head = choose(global, &repository, &config, args).await?;
+        folder = folder.of_snapshot(repository.snapshot(&head).await?);
+        missing = head.missing;
     }
     let (id, manifest) = folder.read().await?;
     let packed = folder.get(RECORDS).await?;
@@ -102,6 +105,11 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         "id": id, "created_ms": manifest.created_ms, "objects": manifest.objects.len(),
         "bytes": super::size(&manifest), "has_store": manifest.has_store,
     });
+    if args.check && !missing.is_empty() {
+        let text = format!("backup {id} lacks {}", missing.join(", "));
+        let hint = "the rest can be restored; --list shows the backups that are whole";
+        return Err(CliError::new(ExitClass::Corrupt, text).with_hint(hint));
+    }
     if args.check {
         output::result(global, &document, &format!("backup {id} is intact"));
         return Ok(());
@@ -208,7 +216,7 @@ async fn choose(
     repository: &Repository,
     config: &ClusterConfig,
     args: &Restore,
-) -> Result<Snapshot> {
+) -> Result<Head> {
     let numbers = repository.numbers().await?;
     let number = args.number.or(numbers.last().copied()).filter(|it| numbers.contains(it));
     let Some(number) = number else {
@@ -227,10 +235,10 @@ async fn choose(
     if !global.json {
         eprintln!("reading number {number}, which was made {}", output::ago(head.created_ms));
     }
-    if !head.missing.is_empty() {
+    if !head.missing.is_empty() && !args.check {
         eprintln!("warning: it lacks {}; --number chooses another one", head.missing.join(", "));
     }
-    Ok(repository.snapshot(&head).await?)
+    Ok(head)
 }
 
 /// The place of the backup, unless the records have it already. Earlier releases did not note it, and it may be a copy.

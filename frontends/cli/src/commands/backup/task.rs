@@ -48,7 +48,15 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
 
     let mut writer = Writer::begin(&repository, heads.last()).await?;
     let (key, has_store) = (StoreKey::load(&section.encryption)?, !spec.without_store);
-    let copied = copy(client, (from, key), Target::Repository(&mut writer), has_store).await?;
+    let mut copied = copy(client, (from, key), Target::Repository(&mut writer), has_store).await?;
+    // Copies of a wrong store must not replace real backups. A new cluster may not have written its mark yet.
+    if has_store
+        && !heads.is_empty()
+        && let Some(mark) = Base::of(&records).map(|base| base.mark_key())
+        && !copied.objects.keys().any(|found| found.starts_with(mark.as_str()))
+    {
+        copied.missing.push(format!("`{mark}`, so the store was emptied, not mounted or another"));
+    }
     let manifest = Manifest {
         created_ms: api::now_ms(),
         term: copied.reply.term,
@@ -95,7 +103,7 @@ async fn open(
 ) -> Result<Repository> {
     let place = schedule.spec.place.as_str();
     let unreadable = || {
-        let text = "the key of the backups cannot be decrypted: give it again with `cluster backup-schedule set`";
+        let text = "the key of the backups cannot be decrypted: repeat `cluster backup-schedule set` with all its options";
         CliError::usage(text)
     };
     let key = store::open_for(None, &options.keys, KEY_NAME, &schedule.spec.key);
@@ -121,7 +129,7 @@ fn check(schedule: &RecordOf<BackupSchedule>, newest: Option<&Head>, cluster: &s
         }
         Some(number) if newest.is_none_or(|it| it.number < number) => format!(
             "`{place}` lacks backup {number}, which was made there: a folder must be mounted on all coordinators; if it was \
-             deleted on purpose, run `cluster backup-schedule set` again"
+             deleted on purpose, repeat `cluster backup-schedule set` with all its options"
         ),
         _ => return Ok(()),
     };
