@@ -88,12 +88,10 @@ def command_line() -> None:
         found = [user.does(f"get {kind} digits")[0] for user in (ann, eve)]
         same([it["id"] for it in found], [f"digits{ending}", f"digits--in-speech{ending}"])
         same([it["name"] for it in found], ["digits"] * 2)
-        assert SEVERAL in ada.run(f"get {kind} digits", 4)
+        same(ada.does(f"get {kind} digits")[0]["project"], "vision")
         same(ada.does(f"--project speech get {kind} digits")[0]["project"], "speech")
     for line in ("logs", "metrics", "checkpoints", "job", "models", "lineage"):
         eve.run(f"{line} digits")
-    for line in ("stop digits", "delete digits", "deploy digits", "tag digits a=b", "logs digits"):
-        assert SEVERAL in ada.run(line, 4), line
     for line in ("jobs", "endpoints", "models", "runs"):
         assert "digits--in-speech" in ada.run(line), line
     eve.does("tag digits whose=eve")
@@ -110,7 +108,7 @@ def gateway() -> None:
     shop = User("eve", "--endpoint", "digits", "--project", "speech")
     same([shop.completes(), shop.invoke()["text"]], [second] * 2)
     same([it.invoke()["text"] for it in (ann, eve)], [first, second])
-    refused(SEVERAL, ada.invoke)
+    same(ada.invoke()["text"], first)
     line = "predict digits --text a --max-tokens 12 --temperature 0"
     same(cluster("--project", "speech", *line.split())[0]["text"], second)
 
@@ -120,7 +118,7 @@ def sagemaker() -> None:
     same([it["EndpointName"] for it in found], ["digits"] * 2)
     eve.sagemaker.add_tags(ResourceArn=found[1]["EndpointArn"], Tags=[{"Key": "a", "Value": "b"}])
     same(ann.sagemaker.list_tags(ResourceArn=found[0]["EndpointArn"])["Tags"], [])
-    refused(SEVERAL, ada.sagemaker.describe_endpoint, EndpointName="digits")
+    same(ada.sagemaker.list_tags(ResourceArn=found[0]["EndpointArn"])["Tags"], [])
     variant = {"VariantName": "all", "ModelName": "digits", "InitialInstanceCount": 1}
     for user in (ann, eve):
         api = user.sagemaker
@@ -155,8 +153,7 @@ def mlflow() -> None:
             user.got(f"{root}/registered-models/alias?name=Shown&alias=a")["model_version"]["name"],
             "Shown",
         )
-    assert SEVERAL in ada.ask(by_name)[1]
-    assert SEVERAL in ada.ask(f"{root}/registered-models/get?name=Shown")[1]
+    same(ada.got(by_name)["experiment"]["experiment_id"], ids[0])
 
 
 def console() -> None:
@@ -201,9 +198,17 @@ def automation() -> None:
 def deletion() -> None:
     ada.does("--project speech stop digits --endpoint")
     ada.does("--project speech delete digits --kind job")
-    assert "project `vision` has one" in ada.run("--project speech delete digits --kind job", 3)
     same(ada.does("get job digits")[0]["project"], "vision")
     ann.completes()
+
+
+def strict() -> None:
+    ada.does("roles on --strict")
+    assert "project `vision` has one" in ada.run("--project speech delete digits --kind job", 3)
+    for line in ("stop piped", "deploy digits --name piped", "get pipeline digits"):
+        assert SEVERAL in ada.run(line, 4), line
+    refused(SEVERAL, ada.sagemaker.describe_endpoint, EndpointName="piped")
+    assert SEVERAL in ada.ask("/api/2.0/mlflow/registered-models/get?name=Shown")[1]
 
 
 (FOLDER / "code").mkdir()
@@ -221,3 +226,4 @@ for setup in [
 ada, ann, bob, eve = map(User, ("ada", "ann", "bob", "eve"))
 for part in (command_line, gateway, sagemaker, mlflow, console, features, automation, deletion):
     part()
+strict()

@@ -1,6 +1,7 @@
 //! Whose record a caller means by a name that several projects can have.
 //!
-//! Invariant: a caller who sees several records of a name is never given one of them by a guess.
+//! Invariant: with strict roles, a caller who sees several records of a name must choose. Otherwise, the name keeps the
+//! meaning that it had before a second project took it.
 
 use std::collections::BTreeSet;
 
@@ -42,9 +43,10 @@ impl Rights {
         }
     }
 
-    /// The console's addresses and the cluster's own requests have ids.
-    fn sends_ids(&self) -> bool {
-        matches!(self.caller.front, Front::Console | Front::Cluster)
+    /// Whether a name means its first record, if the caller sees that. Programs for earlier releases count on it, and the
+    /// console's addresses and the cluster's own requests have ids.
+    fn means_first(&self) -> bool {
+        !self.are_roles_strict || matches!(self.caller.front, Front::Console | Front::Cluster)
     }
 
     /// What it means by a name of one of these kinds.
@@ -100,7 +102,7 @@ impl Rights {
             let all = BTreeSet::from_iter(later.iter().map(|it| &it.0).chain(seen.iter().copied()));
             return match all.len() {
                 1 => Ok(Meaning::In(project.clone())),
-                _ if self.sends_ids() && !seen.is_empty() => Ok(Meaning::Plain),
+                _ if self.means_first() && !seen.is_empty() => Ok(Meaning::Plain),
                 _ => Err(ambiguous(kind, text, &all)),
             };
         }
@@ -111,7 +113,7 @@ impl Rights {
         };
         let hint = match self.only_project() {
             _ if seen.is_empty() => String::new(),
-            Some(_) if !self.sends_ids() => {
+            Some(_) if !self.means_first() => {
                 format!(": project `{project}` has one; choose it with --project")
             }
             _ => return Ok(Meaning::Plain),
