@@ -66,6 +66,9 @@ impl Rights {
             Command::Tag { kind, name, .. } | Command::Stop { kind, name } => {
                 self.change(records, |records| names::find(records, kind, name))
             }
+            Command::Delete { kind, .. } if kind == team::WorkerIdentity::NAME => {
+                whole(Action::Administer)
+            }
             Command::Delete { kind, name, .. } => {
                 let project = self.change(records, |records| names::find(records, kind, name))?;
                 if kind == Bucket::NAME {

@@ -103,9 +103,6 @@ pub(super) async fn remove(client: &ClusterClient, worker: &str) -> Result<bool>
 /// `cluster revoke WORKER`.
 pub async fn revoke(global: &Global, args: &WorkerName) -> Result<()> {
     let (worker, client) = (args.worker.parse::<Name>()?, connect(global).await?.in_project(""));
-    if !client.whoami().await?.is_administrator {
-        return Err(CliError::new(ExitClass::Denied, "only an administrator may revoke a worker"));
-    }
     if !remove(&client, worker.as_str()).await? {
         let text = format!("no worker `{worker}` has its own identity");
         return Err(CliError::from(ClientError::NotFound(text)).with_hint(

@@ -98,11 +98,12 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         config.validate()?;
     }
     probe_data_plane(&config)?;
-    let token = read_token(&config.cluster.token_file)?;
+    let token = read_token(&config.cluster.token_file);
     // A worker with short-lived keys gets them only when it runs.
-    if !worker::has_issued_keys(&token, &config.store.s3) {
+    if !token.as_ref().is_ok_and(|token| worker::has_issued_keys(token, &config.store.s3)) {
         check_store_key(&config).await?;
     }
+    let token = token?;
     let own = store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
     let configured = own.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
     let name = worker_name(args.name.as_deref(), &configured)?;
