@@ -67,7 +67,7 @@ impl StepPolicy {
             Some((title, rest.split_once(":policyName/")?))
         });
         names.is_some_and(|(title, names)| {
-            crate::full_name::same(title.to_lowercase(), endpoint)
+            crate::full_name::same(title.to_lowercase(), endpoint.to_lowercase())
                 && names == (variant, self.name.as_str())
         })
     }
