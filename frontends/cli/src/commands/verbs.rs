@@ -85,7 +85,18 @@ mod tests {
     #[test]
     fn every_noun_has_list_show_and_delete() {
         // These manage no records. Checkpoints belong to their job, and are deleted with it.
-        let others = ["bench", "chaos", "check", "checkpoint", "data", "launch", "roles"];
+        let others = [
+            "bench",
+            "chaos",
+            "check",
+            "checkpoint",
+            "data",
+            "launch",
+            "roles",
+            "signing-key",
+            "team",
+            "token",
+        ];
         let root = spelling::command();
         for noun in root.get_subcommands().filter(|it| it.has_subcommands()) {
             let has_all = VERBS.iter().all(|verb| noun.find_subcommand(verb).is_some());
