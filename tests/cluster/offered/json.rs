@@ -252,6 +252,8 @@ impl Fields<'_> {
         self.run("key list", "");
         self.run("roles close", "s3://backups/monday");
         self.run("roles open", "s3://backups/monday");
+        self.run("roles allow-webhooks", "hooks.example");
+        self.run("roles forbid-webhooks", "hooks.example");
         self.run("roles on", "");
         self.run("certs", "--output cluster/tls --workers w9");
         self.run("revoke", "w9");
@@ -599,6 +601,11 @@ fn no_field_disappears_and_their_page_is_current() {
     fields.run("audit", "--action tag --limit 1");
     fields.run("audit", "--verify");
     fields.with_a_team();
+    for secret in ["signing-key", "token"] {
+        for (step, options) in [("renew", ""), ("list", ""), ("retire", "--force")] {
+            fields.run(&format!("{secret} {step}"), options);
+        }
+    }
     fields.run("down", "");
     fields.add("up", &up.finish());
     fields.with_an_encrypted_store();
