@@ -62,6 +62,7 @@ impl From<&Caller> for Who {
         let (key, job) = match &caller.proof {
             Proof::Token => ("token".to_owned(), String::new()),
             Proof::Key(id) => (id.clone(), String::new()),
+            Proof::Worker(name) => (format!("worker-{name}"), String::new()),
             Proof::Job(task) => (String::new(), task.workload.to_string()),
             _ => Default::default(),
         };
@@ -200,6 +201,9 @@ pub struct Search {
     pub until_ms: Option<u64>,
     /// Only entries with smaller numbers.
     pub before: Option<u64>,
+    /// Only entries with larger numbers. Older parts of the log are not read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<u64>,
     /// So many of the newest.
     pub limit: usize,
 }
@@ -221,6 +225,7 @@ impl Search {
             && self.outcome.is_none_or(|it| it == event.outcome)
             && (self.since_ms..self.until_ms.unwrap_or(u64::MAX)).contains(&event.time_ms)
             && self.before.is_none_or(|before| *number < before)
+            && self.after.is_none_or(|after| *number > after)
             && (self.text.is_empty() || has_text())
     }
 }

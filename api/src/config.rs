@@ -22,7 +22,7 @@ pub use self::http::HttpSection;
 pub use self::notices::{NoticeSource, NoticesSection};
 pub use self::openid::OpenIdSection;
 pub use self::store::{
-    AddressingStyle, AzureSection, EncryptionSection, GcsSection, S3Section, StoreSection,
+    AddressingStyle, AzureSection, EncryptionSection, GcsSection, Issuer, S3Section, StoreSection,
 };
 pub use self::worker::WorkerSection;
 use crate::address::Address;
@@ -174,6 +174,11 @@ impl ClusterConfig {
         if let Err(error) = crate::queue::check_labels(&worker.labels) {
             return fail(format!("worker.labels: {error}"));
         }
+        if let Some(disk) = worker.project_disk.filter(|disk| disk.0 < 1 << 20) {
+            return fail(format!(
+                "worker.project_disk = \"{disk}\": expected at least 1MiB; without this line, it is half of the disk"
+            ));
+        }
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
         if let Some(mistake) =
             mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())
@@ -217,6 +222,20 @@ impl ClusterConfig {
     pub fn own_address(&self) -> Option<&Address> {
         let own = |m: &&Member| m.node == self.coordinator.node;
         self.coordinator.members.iter().find(own).map(|m| &m.address)
+    }
+
+    /// The files and folders of this host that no project may see, as absolute paths.
+    pub fn secret_paths(&self) -> Vec<PathBuf> {
+        let (cluster, store) = (&self.cluster, &self.store);
+        // `cluster certs` leaves it there.
+        let authority = self.tls.ca.parent().map(|folder| folder.join("ca.key"));
+        let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
+        let all = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
+        let all = all.into_iter().chain(&authority).chain(&of_google);
+        let all = all.chain([&store.gcs.credentials_file]);
+        // An empty path is an error.
+        let all = all.filter_map(|path| std::path::absolute(path).ok());
+        all.filter(|path| path.parent().is_some()).collect()
     }
 
     /// The URI of the store, or its default.

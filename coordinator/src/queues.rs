@@ -89,6 +89,17 @@ impl Queues {
     }
 }
 
+/// The key of the folder from which the replicas of a workload take their requests, if its endpoint is asynchronous.
+pub(crate) fn folder_of(raft: RaftHandle, workload: &api::Name) -> Option<String> {
+    let view = View { raft: watch::channel(raft).1, store_uri: String::new() };
+    let records = view.records();
+    let read = |kind: &str, id: &str| Some(records.get_live(kind, id)?.json.to_vec());
+    let replicas: ReplicasRecord =
+        serde_json::from_slice(&read(KIND_REPLICAS, workload.as_str())?).ok()?;
+    let record = serde_json::from_slice(&read(KIND_ENDPOINT, &replicas.parent?.id)?).ok()?;
+    Some(view.endpoint_of(&records, record)?.folder(&view.folder()?))
+}
+
 struct View {
     raft: watch::Receiver<RaftHandle>,
     store_uri: String,
@@ -241,10 +252,15 @@ impl Leader for Term {
         id: String,
         body: String,
     ) -> BoxFuture<'_, Result<(), String>> {
-        let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body };
+        let rules = coordinator_core::kinds::team::webhooks::rules(&self.view.records());
+        let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body, rules };
         let task = DELIVER.task("", &delivery);
         Box::pin(async move {
-            self.handlers.run(task.work, task.input).await.map(drop).map_err(|error| error.message)
+            self.handlers
+                .run(task.work, task.input, None)
+                .await
+                .map(drop)
+                .map_err(|error| error.message)
         })
     }
 }

@@ -7,11 +7,12 @@ pub mod webhook;
 pub mod window;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::Secret;
 use api::config::{ClusterConfig, StoreSection};
 use api::protocol::offload::{Offload, Outcome, TaskError};
+use api::protocol::tenant::{Reach, Tenant};
 use api::units::ByteSize;
 use coordinator_core::kinds::task::TaskType;
 use coordinator_core::kinds::team::SET_ASIDE;
@@ -20,7 +21,8 @@ use coordinator_core::kinds::trigger::{DELIVER, LOOK};
 use coordinator_core::kinds::tuning::{PROPOSE, Question};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use serde_json::Value;
-use store::StoreError;
+use store::confined::Confinement;
+use store::{SigningKeys, StoreError};
 
 type Handler =
     Arc<dyn Fn(Value) -> LocalBoxFuture<'static, Result<Value, TaskError>> + Send + Sync>;
@@ -33,6 +35,10 @@ pub struct TaskHandlers {
     all: BTreeMap<&'static str, Handler>,
     /// Absent: it has no heavy tasks run.
     pub(crate) heavy: Option<Heavy>,
+    /// The address of the store.
+    pub(crate) store: String,
+    /// The paths of the cluster on this host.
+    secrets: Vec<PathBuf>,
 }
 
 /// How a coordinator has heavy tasks run.
@@ -40,23 +46,24 @@ pub struct TaskHandlers {
 pub(crate) struct Heavy {
     pub(crate) spawn: Spawn,
     pub(crate) memory: ByteSize,
-    pub(crate) store: String,
     /// Only programs on its host reach its HTTP port.
     pub(crate) is_http_local: bool,
 }
 
 impl TaskHandlers {
     /// The handlers of this crate.
-    pub fn new(config: &ClusterConfig, token: &Secret, spawn: Spawn) -> Self {
+    pub fn new(config: &ClusterConfig, keys: &SigningKeys, spawn: Spawn) -> Self {
         let store = StoreSection { uri: config.store_uri(), ..config.store.clone() };
         let heavy = Heavy {
             spawn,
             memory: config.coordinator.task_memory,
-            store: store.uri.clone(),
             is_http_local: config.http.listen.ip().is_loopback(),
         };
-        let mut handlers = Self { heavy: Some(heavy), ..Self::default() };
-        pipeline::add(&mut handlers, &store, token);
+        let mut secrets = config.secret_paths();
+        secrets.extend(store.uri.strip_prefix("file://").map(PathBuf::from));
+        let mut handlers =
+            Self { heavy: Some(heavy), store: store.uri.clone(), secrets, ..Self::default() };
+        pipeline::add(&mut handlers, &store, keys);
         handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
             Ok(sampler::propose(&search, count as usize))
         });
@@ -70,8 +77,8 @@ impl TaskHandlers {
         handlers.add(&SET_ASIDE, &store, async |store: StoreSection, left| {
             leftovers::set_aside(&store, left).await.map_err(TaskError::lasting)
         });
-        handlers.add(&DELIVER, token, async |token: Secret, delivery| {
-            webhook::deliver(&token, delivery).await.map_err(TaskError::lasting)
+        handlers.add(&DELIVER, keys, async |keys: SigningKeys, delivery| {
+            webhook::deliver(&keys, delivery).await.map_err(TaskError::lasting)
         });
         handlers
     }
@@ -94,11 +101,21 @@ impl TaskHandlers {
         self.all.insert(work.work, untyped);
     }
 
-    /// Runs a task in this process, on a thread of its own.
-    pub async fn run(&self, work: &str, input: Value) -> Result<Value, TaskError> {
+    /// What the tasks of a project may use on this host. It blocks.
+    pub(crate) fn reach(&self, tenant: &Tenant) -> Reach {
+        store::reach::of(tenant, &self.store, &self.secrets)
+    }
+
+    /// Runs a task in this process, on a thread of its own. `confinement`: absent while roles are off.
+    pub async fn run(
+        &self,
+        work: &str,
+        input: Value,
+        confinement: Option<Confinement>,
+    ) -> Result<Value, TaskError> {
         let unknown = || TaskError::lasting(format!("this coordinator cannot {work}"));
         let handler = self.all.get(work).cloned().ok_or_else(unknown)?;
-        store::off_runtime(move || handler(input)).await
+        store::off_runtime_in(confinement.map(Arc::new), move || handler(input)).await
     }
 }
 

@@ -1,15 +1,14 @@
 //! The object store, a folder or a bucket: its keys, its encryption, the folders of users in it,
 //! and the copies of data channels. It knows nothing of tensors.
-
-#![forbid(unsafe_code)]
-
 pub mod ahead;
 pub mod archive;
 mod blocking;
+pub mod broker;
 pub mod buckets;
 mod channels;
 mod cloud;
 mod command;
+pub mod confined;
 mod direct;
 mod elsewhere;
 mod encryption;
@@ -23,6 +22,7 @@ mod packages;
 mod probe;
 mod publish;
 pub mod reach;
+pub mod repository;
 mod s3;
 mod storage_class;
 mod store;
@@ -33,7 +33,7 @@ pub mod unnamed;
 pub mod upload;
 
 pub use api::spec::buckets::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
-pub use blocking::off_runtime;
+pub use blocking::{off_runtime, off_runtime_in};
 pub use buckets::Buckets;
 pub use channels::bucket::{Bucket, Listed, Listing, Object};
 pub use channels::copies::keep_open;
@@ -48,15 +48,20 @@ pub use encryption::credentials::Credential;
 pub use encryption::identity::Identity;
 pub use encryption::renewal::Renewal;
 pub use encryption::sealing::is_encrypted;
-pub use encryption::secrets::{derive_secret, open_secret, seal_secret, sign, verify};
+pub use encryption::secrets::{derive_secret, open_secret, seal_alike, seal_secret, sign, verify};
+pub use encryption::signing::{self, SigningKeys};
 pub use encryption::store_key::StoreKey;
+pub use encryption::task_secrets::{open_for, task_secrets};
 pub use encryption::tickets::{Ticket, app_link, app_secret};
+pub use encryption::worker_key::{WorkerKey, fingerprint};
 pub use error::{Place, StoreError};
 pub use nonce::nonce;
 pub use packages::{read_packages, save_packages};
 pub use publish::publish;
 pub use s3::coordinator::{STORE_BUCKET, through_coordinator};
+pub use s3::issued;
 pub use s3::relay::Relay;
+pub use s3::settle_s3;
 pub use storage_class::move_to_class;
 pub use store::{ObjectInfo, Store, retry, with_retries};
 pub use streams::Opened;

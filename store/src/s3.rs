@@ -6,6 +6,8 @@
 mod batches;
 pub(crate) mod coordinator;
 mod credentials;
+pub mod issued;
+mod lent;
 mod link;
 mod names;
 mod profile;
@@ -26,6 +28,8 @@ use crate::error::{Place, StoreError};
 use crate::transport::{self, Authorities};
 use batches::Batches;
 use credentials::{KEY_ID, Keys, Source};
+pub(crate) use lent::Lender;
+pub use lent::settle_s3;
 use link::{Connected, Link};
 use profile::{Files, Profile};
 
@@ -184,7 +188,7 @@ fn authorities(section: &S3Section, settings: &Settings) -> Result<Authorities, 
     let Some(file) = settings.ca_bundle.as_ref().filter(|_| is_used) else {
         return Ok(Authorities::default());
     };
-    let problem = match std::fs::read(file) {
+    let problem = match crate::broker::read_setting(file) {
         Ok(pem) if reqwest::Certificate::from_pem_bundle(&pem).is_ok_and(|it| !it.is_empty()) => {
             return Ok(Authorities(pem.into()));
         }
@@ -277,9 +281,15 @@ fn resolve(
         let allow_http = section.allow_http || is_true(variable("AWS_ALLOW_HTTP"));
         check_endpoint(("S3", "s3"), endpoint, allow_http)?;
     }
-    let credentials = match given_keys(section, variable)? {
-        Some(keys) => keys,
-        None => found_keys(files, &profile, variable)?,
+    let credentials = match &section.issuer {
+        Some(issuer) => Credentials::Profile(Source::Coordinator(issuer.clone())),
+        None => match given_keys(section, variable)? {
+            Some(keys) => keys,
+            None if crate::broker::is_installed() => {
+                Credentials::Profile(Source::Broker { bucket: bucket.to_owned() })
+            }
+            None => found_keys(files, &profile, variable)?,
+        },
     };
     let is_virtual = match section.addressing_style {
         _ if section.coordinator.is_some() => false,

@@ -19,8 +19,8 @@ use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt,
-    PutMode, PutOptions, PutPayload,
+    Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt, PutMode, PutOptions, PutPayload,
 };
 use tokio::sync::OnceCell;
 
@@ -30,7 +30,7 @@ use crate::encryption::sealed_store::SealedStore;
 use crate::encryption::sealing::is_encrypted;
 use crate::encryption::store_key::StoreKey;
 use crate::error::{Attempt, Place, StoreError};
-use crate::{local, s3};
+use crate::{broker, local, s3};
 
 /// Largest object that [`Store::get`] reads into memory. Larger ones are read by ranges.
 const GET_BYTES_MAX: u64 = 16 << 30;
@@ -64,6 +64,8 @@ pub struct Store {
     pub(crate) key_checked: Arc<OnceCell<()>>,
     /// What S3 keeps with the objects that are written.
     attributes: Attributes,
+    /// See [`Store::for_project`].
+    pub(crate) project_prefix: String,
 }
 
 impl fmt::Debug for Store {
@@ -100,8 +102,11 @@ impl Store {
 
     fn open_plain(section: &StoreSection, uri: &str) -> Result<Self, StoreError> {
         let bad = |problem: &str| StoreError::Uri { uri: uri.to_owned(), problem: problem.into() };
-        if let Some(path) = uri.strip_prefix("file://") {
-            let (inner, folder) = local::open(uri, FsPath::new(path))?;
+        if let Some(path) = uri.strip_prefix("file://").map(FsPath::new) {
+            let (inner, folder): (Arc<dyn ObjectStore>, _) = match broker::key_of(path).as_deref() {
+                Some("") => (Arc::new(broker::Folder), path.to_owned()),
+                _ => local::open(uri, path)?,
+            };
             let place = Arc::new(Place::Folder(folder));
             return Ok(Self::plain(inner, Path::default(), place, section.patience.0));
         }
@@ -130,8 +135,14 @@ impl Store {
         place: Arc<Place>,
         patience: Duration,
     ) -> Self {
-        let (keys, key_checked, attributes) = Default::default();
-        Self { inner, prefix, place, patience, keys, key_checked, attributes }
+        let (keys, key_checked, attributes, project_prefix) = Default::default();
+        Self { inner, prefix, place, patience, keys, key_checked, attributes, project_prefix }
+    }
+
+    /// The same store, whose new source folders and imported models get the [prefix](api::spec::prefix) of a project.
+    #[must_use]
+    pub fn for_project(self, prefix: &str) -> Self {
+        Self { project_prefix: prefix.to_owned(), ..self }
     }
 
     /// The same store, for objects that need not survive a crash: a folder does not wait for the disk.
@@ -185,7 +196,8 @@ impl Store {
         &self.place
     }
 
-    /// The folder, if the store is one and does not encrypt: its files can be used directly.
+    /// The folder, if the store is one and does not encrypt: its files can be used directly, by way of
+    /// [`broker::open`] in a rank or replica.
     pub fn plain_folder(&self) -> Option<&FsPath> {
         self.folder().filter(|_| self.keys.is_none())
     }
@@ -360,6 +372,41 @@ impl Store {
         Ok(found)
     }
 
+    /// The same keys in any order, each with a text that changes when the object is replaced, if the store has one.
+    pub async fn versions(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(String, Option<String>)>, StoreError> {
+        let mut found = Vec::new();
+        let listed = self.visit(prefix, |object, meta| {
+            if found.len() == LIST_MAX {
+                let problem = format!("more than {LIST_MAX} objects lie below it");
+                return Err(StoreError::Key { key: prefix.to_owned(), problem });
+            }
+            let time = meta.last_modified.timestamp_millis();
+            found.push((object.key, meta.e_tag.as_ref().map(|tag| format!("{tag} {time}"))));
+            Ok(())
+        });
+        listed.await?;
+        Ok(found)
+    }
+
+    /// Calls `each` for every object below a folder, however many there are.
+    pub(crate) async fn visit(
+        &self,
+        prefix: &str,
+        mut each: impl FnMut(ObjectInfo, &ObjectMeta) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let attempt = self.attempt("list", prefix);
+        let mut stream = self.inner.list(Some(&self.path(prefix)?));
+        while let Some(meta) = stream.try_next().await.map_err(|error| attempt.failed(error))? {
+            if let Some(key) = self.key(&meta.location) {
+                each(ObjectInfo { key, bytes: meta.size }, &meta)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether there is an object below a folder.
     pub(crate) async fn list_any(&self, prefix: &str) -> Result<bool, StoreError> {
         let path = self.path(prefix)?;
@@ -395,7 +442,7 @@ impl Store {
         Box::pin(async move {
             let (mut has_kept, mut has_deleted) = (false, false);
             let (kept, deleted) = (&mut has_kept, &mut has_deleted);
-            let choose = move |meta: object_store::ObjectMeta| {
+            let choose = move |meta: ObjectMeta| {
                 let goes = self.key(&meta.location).is_some_and(|key| !stays(&key));
                 (*kept, *deleted) = (*kept || !goes, *deleted || goes);
                 ready(Ok(goes.then_some(meta.location)))
@@ -405,7 +452,11 @@ impl Store {
             let paths = listed.try_filter_map(choose).boxed();
             self.delete_paths(paths).await?;
             if let Some(folder) = self.folder() {
-                local::remove_leftovers(&folder.join(prefix));
+                match broker::key_of(&folder.join(prefix)) {
+                    // An empty folder does no harm.
+                    Some(key) => drop(broker::ask(&broker::Request::Tidy(key), &[])),
+                    None => local::remove_leftovers(&folder.join(prefix)),
+                }
             }
             Ok(has_deleted || !has_kept)
         })

@@ -1,29 +1,35 @@
 //! What it means for a task that roles are on: it works for one project.
 //!
-//! - Ranks and replicas are our own code. They keep the rights of the worker, and their addresses are checked.
+//! - Ranks and replicas are our own code, and their addresses are checked. With strict roles they run as the user of their
+//!   project (`built_in.rs`). Otherwise they keep the rights of the worker.
 //! - A program gets credentials of its own, and none of the worker's (`exec/confinement.rs`).
 //! - If the worker is root, a program runs as the user of its project (`jail.rs`), and so do the threads with which the
 //!   worker reads and writes its files (`acting.rs`).
 
 pub(crate) mod acting;
+mod broker;
+pub(crate) mod built_in;
+mod disk;
+pub(crate) mod fences;
 pub(crate) mod jail;
 pub(crate) mod paths;
+pub(crate) mod private;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::protocol::session::Assignment;
+use api::config::{Issuer, StoreSection};
+use api::protocol::session::{Assignment, TaskSecrets};
 use api::protocol::tenant::{Reach, Tenant};
-use api::records::DEFAULT_PROJECT;
 use api::records::place;
 use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, SEARCH_PATHS};
 use api::{Secret, TaskId};
 use nix::unistd::geteuid;
 use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE};
 use store::buckets::default_uri;
-use store::{Credential, Identity, open_secret};
+use store::{Credential, Identity};
 
 use self::acting::Acting;
 use self::jail::Jail;
@@ -77,9 +83,12 @@ const FORMER_SECRETS: [&str; 5] =
 
 /// The project of one task on this host.
 pub(crate) struct Tenancy {
+    pub(crate) tenant: Tenant,
     pub(crate) reach: Reach,
-    /// Absent if the worker is not root, or the task is a rank.
+    /// That of its programs. Absent if it has none, or the worker is not root.
     pub(crate) jail: Option<Jail>,
+    /// That of our own rank or replica, if that is confined.
+    pub(crate) built_in: Option<Jail>,
     /// The local paths that our own code reads and writes for it.
     paths: Vec<PathBuf>,
     credential: Credential,
@@ -91,6 +100,7 @@ impl Tenancy {
         tenant: Tenant,
         task: &TaskId,
         assignment: &Assignment,
+        given: &TaskSecrets,
         shared: &Surroundings,
     ) -> Self {
         let store = shared.store.uri.strip_prefix("file://").map(Path::new);
@@ -101,25 +111,47 @@ impl Tenancy {
             Assignment::Serve(serve) => serve.model.program.is_some(),
             Assignment::Command(_) => true,
         };
-        let jail = (has_program && geteuid().is_root()).then(|| {
+        let jail = (geteuid().is_root() && (has_program || tenant.is_strict)).then(|| {
             Jail::new(&tenant, shared.folders.folder(&task.workload), store, secrets.clone())
         });
+        let is_built_in = tenant.is_strict && !matches!(assignment, Assignment::Command(_));
+        let built_in = jail.as_ref().filter(|_| is_built_in).map(|it| it.for_built_in(task));
+        let jail = jail.filter(|_| has_program);
         // The leader's own address would be lost with the leader.
         let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
             reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
+            tenant,
             jail,
+            built_in,
             paths: paths::of_assignment(assignment, store),
-            credential: Credential::of_task(&shared.token, task),
+            credential: Credential {
+                id: given.credential_id.clone(),
+                secret: given.credential.clone(),
+            },
             url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
         }
+    }
+
+    /// How the processes of a task reach the store: with keys of their own, if it issues them.
+    pub(crate) fn store_for(tenancy: Option<&Self>, shared: &Surroundings) -> StoreSection {
+        let mut store = shared.store.clone();
+        let own =
+            tenancy.filter(|it| !it.tenant.grant.is_empty()).zip(shared.access.tunnel.as_ref());
+        if let Some((own, tunnel)) = own {
+            let (url, key) = (tunnel.url.clone(), Some(own.credential.text()));
+            let issuer =
+                Issuer { url, key, key_file: PathBuf::new(), grant: own.tenant.grant.clone() };
+            store.s3 = store.s3.without_keys(Some(issuer));
+        }
+        store
     }
 
     /// Checks the paths of the task, and makes the folders of its user.
     pub(crate) async fn enter(self: Arc<Self>) -> io::Result<Acting> {
         let prepared = tokio::task::spawn_blocking(move || {
             self.paths.iter().try_for_each(|path| paths::check_all(&self.reach, path))?;
-            self.jail.as_ref().map(Jail::prepare).transpose()?;
+            self.jail.iter().chain(&self.built_in).try_for_each(Jail::prepare)?;
             Ok::<_, io::Error>(self.jail.clone())
         });
         match prepared.await.map_err(io::Error::other)?? {
@@ -226,51 +258,10 @@ pub(crate) fn is_replaced(spec: &CommandSpec, name: &str) -> bool {
     spec.request.is_some() && FORMER_SECRETS.contains(&name)
 }
 
-/// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs. Any other
-/// belongs to the default project. `project`: that of the command, if roles are on.
-pub(crate) fn open_for(
-    project: Option<&str>,
-    token: &Secret,
-    name: &str,
-    sealed: &str,
-) -> Option<String> {
-    // The key of a webhook is for the leader only.
-    let value = open_secret(token, name, sealed).filter(|_| !name.starts_with("webhook "))?;
-    match value.reveal().strip_prefix('\0').and_then(|rest| rest.split_once('\0')) {
-        Some((own, value)) => project.is_none_or(|it| it == own).then(|| value.to_owned()),
-        // SageMaker's API and analyses pass the region in this way.
-        None if REGIONS.contains(&name) => Some(value.reveal().to_owned()),
-        None => project.is_none_or(|it| it == DEFAULT_PROJECT).then(|| value.reveal().to_owned()),
-    }
-}
-
 fn is_inherited(name: &str) -> bool {
     let mut names = INHERITED.iter().chain(&SEARCH_PATHS).chain(&ACTIVE_ENVIRONMENT);
     names.any(|known| known.eq_ignore_ascii_case(name))
         || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with("_DISABLE_TELEMETRY")
         || name == api::outside::OFFLINE_VARIABLE
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_secret_that_is_copied_to_another_project_stays_closed() {
-        let token = Secret::new("token");
-        for (name, value, project, expected) in [
-            ("A", "\0b\0x", Some("b"), Some("x")),
-            ("A", "\0b\0x", Some("a"), None),
-            ("A", "\0b\0x", None, Some("x")),
-            ("A", "x", Some("a"), None),
-            ("A", "x", Some("default"), Some("x")),
-            ("A", "x", None, Some("x")),
-            ("AWS_REGION", "x", Some("a"), Some("x")),
-            ("webhook http://host", "x", Some("a"), None),
-        ] {
-            let sealed = store::seal_secret(&token, name, &Secret::new(value)).expect("sealed");
-            assert_eq!(open_for(project, &token, name, &sealed).as_deref(), expected, "{value:?}");
-        }
-    }
 }

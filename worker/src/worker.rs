@@ -9,6 +9,7 @@ use api::config::ClusterConfig;
 use api::protocol::data_plane::DataPlane;
 use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, LeaveScope, WorkerHello};
+use api::protocol::tenant::Isolation;
 use api::random::random_u64;
 use api::resources::HostResources;
 use api::{Address, Name, Secret};
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::credentials::Credentials;
 use crate::error::WorkerError;
 use crate::host::cgroup::ControlGroups;
 use crate::host::examine::Examiner;
@@ -41,6 +43,7 @@ use crate::tasks::run_folder::RunFolders;
 use crate::tasks::strays;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::task::{OVERSTAYED, store_for_ranks};
+use crate::tenant::fences::Fences;
 use crate::tracking::Relay;
 
 /// Number of orders that can wait for the agent, which takes each one without blocking.
@@ -75,7 +78,7 @@ pub struct WorkerOptions {
     pub endpoint_slots: u32,
     /// Coordinators to try in turn. Any of them knows the leader.
     pub coordinators: Vec<Address>,
-    /// The cluster token.
+    /// The cluster's token, or this worker's own key.
     pub token: Secret,
     /// The cluster binary, started as `rank` and `replica`.
     pub program: PathBuf,
@@ -114,6 +117,14 @@ impl Worker {
         // Programs are told of folders in it, and run elsewhere.
         options.dir = std::path::absolute(&options.dir)
             .map_err(|source| WorkerError::io("find", &options.dir, source))?;
+        let relay = Relay::open().await.map_err(|error| {
+            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for MLflow: {error}"))
+        })?;
+        let access = Access::new(&options).with_tunnel(relay.leader.subscribe()).await;
+        let access = access.map_err(|error| {
+            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for programs: {error}"))
+        })?;
+        access.use_issuer(&options.token, &mut options.config.store.s3);
         let config = &options.config;
         if let Some(packages) = &config.worker.packages {
             crate::exec::use_package_folder(packages);
@@ -124,16 +135,20 @@ impl Worker {
         let thread = |source| WorkerError::io("start a thread for", &options.dir, source);
         let spooler = Spooler::start(folder.logs(), config.worker.log_bytes.0).map_err(thread)?;
         let flights = FlightKeeper::new(store.clone());
-        let examiner = Examiner::new(&options, store.clone());
         let archive = Archive::start(store.clone(), folder.logs(), spooler.grown.clone());
-        let folders =
-            Arc::new(RunFolders::new(options.dir.join("runs"), store, options.name.clone()));
+        let folders = Arc::new(RunFolders::new(
+            options.dir.join("runs"),
+            store.clone(),
+            options.name.clone(),
+        ));
+        let fences = Fences::new(&config.worker, Arc::clone(&folders));
+        let examiner = Examiner::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());
         let found = resources::detect(&Sources::of_host(), config.worker.gpus.as_ref()).await;
         let (address, labels) = (Some(config.worker.address()), config.worker.labels.clone());
         let resources =
             HostResources { address, labels, endpoint_slots: options.endpoint_slots, ..found };
-        let hello = session_options(&options, resources.clone())?;
+        let hello = session_options(&options, resources.clone(), fences.isolation.clone())?;
         let (at_checks, at_first_use) = match options.is_temporary {
             true => (HostResources::default(), resources.clone()),
             false => (resources.clone(), HostResources::default()),
@@ -143,19 +158,13 @@ impl Worker {
         let numbers = Numbers { name, slots, resources: resources.clone(), ledger: ledger.clone() };
         let _exposed = numbers.expose(config, &options.token).await?;
         let control_groups = open_control_groups(&folder).await?;
-        let relay = Relay::open(options.token.clone()).await.map_err(|error| {
-            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for MLflow: {error}"))
-        })?;
-        let access = Access::new(&options).with_tunnel(relay.leader.subscribe()).await;
-        let access = access.map_err(|error| {
-            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for programs: {error}"))
-        })?;
         let warm = Arc::default();
         let shared = Arc::new(Surroundings {
             version: options.version.clone(),
             resources,
             first_use: FirstUse::new(options.program.clone(), at_first_use),
             control_groups,
+            fences,
             stop_timeout: config.worker.stop_timeout.0,
             stopped_timeout: config.worker.stopped_rank_timeout.0,
             scratch: options.dir.join("scratch"),
@@ -163,7 +172,6 @@ impl Worker {
             data: DataPlane::of(config),
             store: store_for_ranks(config.store.clone(), uri),
             serve: config.serve.clone(),
-            token: options.token.clone(),
             access,
             tracking_url: relay.url.clone(),
             tracking_secret: relay.secret.clone(),
@@ -225,6 +233,7 @@ async fn open_control_groups(folder: &Folder) -> Result<ControlGroups, WorkerErr
 fn session_options(
     options: &WorkerOptions,
     resources: HostResources,
+    isolation: Isolation,
 ) -> Result<SessionOptions, WorkerError> {
     let incarnation = random_u64().map_err(|error| WorkerError::Bug(error.to_string()))?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -239,7 +248,9 @@ fn session_options(
         unhealthy: None,
         takes_offloads: true,
         holds_points: true,
+        takes_secrets: true,
         has_rank_sockets: true,
+        isolation,
         saving: Vec::new(),
         incarnation,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -248,7 +259,8 @@ fn session_options(
     let coordinators = AddressBook::new(&options.config.cluster.dir, &options.coordinators);
     let host =
         Host::new(&options.config, &options.dir, options.program.clone(), options.token.clone());
-    Ok(SessionOptions { hello, coordinators, host, tls: options.config.tls.clone() })
+    let credentials = Credentials::new(options.token.clone(), &options.config);
+    Ok(SessionOptions { hello, credentials, coordinators, host, tls: options.config.tls.clone() })
 }
 
 /// A started worker.
@@ -301,8 +313,7 @@ impl Running {
                     deadline = Some(Instant::now() + KILL_INTERVAL);
                 }
                 ended = &mut session, if result.is_ok() => {
-                    // The cluster has refused this worker. That happens only at the start, so no
-                    // task runs.
+                    // The cluster has refused this worker. That happens at the start, or when it is revoked.
                     result = match ended {
                         Ok(Err(error)) => Err(error),
                         Ok(Ok(())) => Err(WorkerError::Bug("its session ended".into())),

@@ -146,6 +146,13 @@ pub enum Command {
         /// The secret.
         value: crate::ids::Secret,
     },
+    /// Lists, renews or retires tokens or signing keys. The answer is an [`Answer`](super::renewal::Answer).
+    Renewal {
+        /// Which of the two.
+        subject: super::renewal::Subject,
+        /// What is done.
+        step: super::renewal::Step,
+    },
     /// Reads or verifies a part of the audit log. The answer is a [`Page`](crate::audit::Page).
     Audit {
         /// Which part.
@@ -171,6 +178,13 @@ pub enum Command {
     },
     /// Lists the workers.
     Workers,
+    /// Lists the workers, with those that are lost or have left.
+    AllWorkers,
+    /// Takes a worker that is lost or has left off that list. The answer is its name.
+    ForgetWorker {
+        /// The worker.
+        worker: Name,
+    },
     /// Says what waits and why. The answer is a [`QueueView`](crate::queue::QueueView).
     Queue,
     /// Reads the last collective operations of a job's ranks.
@@ -208,11 +222,14 @@ impl Command {
             Self::List { .. } => "list",
             Self::Whoami => "whoami",
             Self::Seal { .. } => "seal",
+            Self::Renewal { .. } => "renewal",
             Self::Audit { .. } => "audit",
             Self::RecordAudit { .. } => "witness",
             Self::Cost { .. } => "cost",
             Self::Cleanup { .. } => "cleanup",
             Self::Workers => "workers",
+            Self::AllWorkers => "all-workers",
+            Self::ForgetWorker { .. } => "forget-worker",
             Self::Queue => "queue",
             Self::Flight { .. } => "flight",
         }

@@ -164,6 +164,10 @@ pub struct Task {
     pub weight: Weight,
     /// What the work needs to know.
     pub input: Value,
+    /// The addresses in it.
+    pub addresses: Vec<api::spec::address::Address>,
+    /// The project to which it is confined, while roles are on.
+    pub tenant: Option<Box<api::protocol::tenant::Tenant>>,
 }
 
 /// In which process a task runs.
@@ -300,6 +304,8 @@ pub enum Effect {
     },
     /// Delete what a workload, or one model of it, has in the store. May be done late or twice.
     Delete {
+        /// The record that is removed.
+        owner: RecordKey,
         /// The workload.
         workload: Name,
         /// The key of the only model to be deleted; absent: checkpoints, logs and all but models.

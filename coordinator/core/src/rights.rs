@@ -4,7 +4,9 @@
 
 mod address;
 mod commands;
+mod meaning;
 mod references;
+pub mod stored;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,10 +23,13 @@ use serde::{Deserialize, Serialize};
 
 pub use self::address::{project_of_address, project_of_outputs};
 pub(crate) use self::commands::{check_name, check_step};
-pub use self::references::REFUSE;
+pub use self::meaning::Meaning;
+pub use self::references::{REFUSE, check_address};
 pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;
+use crate::full_name;
+use crate::kinds::backup::BackupSchedule;
 pub use crate::kinds::team::are_on;
 use crate::kinds::team::{self, Key, Places, Project, Roles, User, UserSpec};
 use crate::kinds::{self, Kind};
@@ -76,6 +81,9 @@ pub struct Rights {
     /// Only in the answer to `Whoami`: the address of the store.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub store_uri: String,
+    /// The same: the [prefix](api::spec::prefix) for the source folders and models that it stores.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub store_prefix: String,
 }
 
 /// Whether a record is not confined to a project. The default experiment takes the runs of all of them.
@@ -129,6 +137,11 @@ impl Rights {
                 rights.take_roles(user.ok_or_else(gone)?.spec);
             }
             Proof::Job(task) => rights.take_job(records, task)?,
+            Proof::Worker(name) => {
+                return Err(Denied::because(format!(
+                    "this is the key of worker `{name}`, which can only run tasks: use the key of a user, with `cluster login`"
+                )));
+            }
         }
         let chosen = rights.caller.project.as_str();
         if !chosen.is_empty() && rights.endpoint.is_none() {
@@ -160,7 +173,16 @@ impl Rights {
         let user = team::read::<User>(records, &key.user).ok_or_else(|| gone("has no user"))?;
         self.take_roles(user.spec);
         (self.caller.user, self.rate, self.expires_ms) = (key.user, key.rate, key.expires_ms);
-        if let Some(endpoint) = key.endpoint {
+        if let Some(mut endpoint) = key.endpoint {
+            let only = self
+                .roles
+                .keys()
+                .next()
+                .filter(|_| self.roles.len() == 1 && !self.is_administrator);
+            if let Some(project) = key.project.as_ref().or(only) {
+                let id = full_name::live(records, KIND_ENDPOINT, endpoint.as_str(), project);
+                endpoint = id.parse().unwrap_or(endpoint);
+            }
             // While there is no such endpoint, there is nothing to call.
             if let Some(found) = records.get_live(KIND_ENDPOINT, endpoint.as_str()) {
                 let is_of =
@@ -179,7 +201,10 @@ impl Rights {
     }
 
     fn take_job(&mut self, records: &Records, task: &TaskId) -> Result<(), Denied> {
-        let id = task.workload.as_str();
+        let (id, worker) = (task.workload.as_str(), &self.caller.worker);
+        if !worker.is_empty() && !team::WorkerIdentity::holds(records, worker) {
+            return Err(Denied::unknown("these credentials have ended: their worker was revoked"));
+        }
         let running = Spec::KINDS.into_iter().find_map(|kind| {
             let found: Workload<IgnoredAny> =
                 serde_json::from_slice(&records.get_live(kind, id)?.json).ok()?;
@@ -214,6 +239,14 @@ impl Rights {
             ("", Some((only, _)), None) => only,
             ("", ..) => DEFAULT_PROJECT,
             (chosen, ..) => chosen,
+        }
+    }
+
+    /// The [prefix](api::spec::prefix) of [`Self::project`]. Empty while roles are off, and if it can change nothing there.
+    pub fn prefix(&self) -> String {
+        match self.are_roles_on && self.has(Role::Member, self.project()) {
+            true => api::spec::prefix::of_project(self.project()),
+            false => String::new(),
         }
     }
 
@@ -272,7 +305,9 @@ impl Rights {
             (Key::NAME, _) if self.user() == Some(record.owner.as_str()) => Ok(()),
             (Roles::NAME | Places::NAME, _) if reads => Ok(()),
             (KIND_EXPERIMENT, _) if reads && record.id == DEFAULT_EXPERIMENT => Ok(()),
-            (User::NAME | Key::NAME, _) | (_, None) => self.need(Role::Administrator, ""),
+            (BackupSchedule::NAME, _) => self.need(Role::Administrator, ""),
+            (User::NAME | Key::NAME | team::WorkerIdentity::NAME | team::Invitation::NAME, _)
+            | (_, None) => self.need(Role::Administrator, ""),
             (_, Some(known)) if !reads && known.is_for_administrators() => {
                 self.need(Role::Administrator, "")
             }
@@ -326,6 +361,9 @@ impl Rights {
 
     /// Confines a list to what it may read, and to the project that it has chosen.
     pub fn narrow(&self, query: &mut Query) {
+        if let Some(project) = self.only_project() {
+            query.filter.iter_mut().for_each(|condition| full_name::widen(condition, project));
+        }
         let own = || Vec::from_iter(self.roles.keys().map(String::as_str));
         let mut projects = match self.caller.project.as_str() {
             "" if self.is_administrator => return,
@@ -342,6 +380,9 @@ impl Rights {
             (User::NAME, "id", user.clone()),
             (Key::NAME, "user", user),
             (Project::NAME, "id", own()),
+            (BackupSchedule::NAME, "id", Vec::new()),
+            (team::WorkerIdentity::NAME, "id", Vec::new()),
+            (team::Invitation::NAME, "id", Vec::new()),
         ];
         for (kind, field, mut values) in shared {
             if query.kinds.iter().any(|listed| listed == kind) {

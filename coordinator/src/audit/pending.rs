@@ -122,7 +122,7 @@ impl Attempt {
         let may_quote = match command {
             Command::Apply(apply) => !OF_TEAM.contains(&apply.kind.as_str()),
             Command::Stop { .. } | Command::Delete { .. } => false,
-            Command::Drain { .. } | Command::Undrain { .. } => false,
+            Command::Drain { .. } | Command::Undrain { .. } | Command::ForgetWorker { .. } => false,
             _ => true,
         };
         let (caller, action) = (caller.clone(), command.name());
@@ -193,7 +193,7 @@ fn project(records: &Records, transaction: &Transaction, subject: &RecordKey) ->
     }
     match subject.kind.as_str() {
         "project" => return Some(subject.id.clone()),
-        "user" | "key" | "roles" | "places" | api::records::KIND_WORKER => return None,
+        kind if team::SHARED.contains(&kind) || kind == api::records::KIND_WORKER => return None,
         _ => {}
     }
     let written = transaction.writes.iter().find_map(|write| match write {

@@ -24,11 +24,14 @@ use tonic::Status;
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::index::Index;
-use crate::leader::cost;
 use crate::leader::leadership::Leadership;
+use crate::leader::{cost, hub_tokens};
 use crate::raft_node::RaftHandle;
 use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
+use crate::rpc::peers::Peers;
+use crate::rpc::renewal::Renewal;
 use crate::rpc::reply::{find, find_any, listed, recorded, to_json};
+use crate::rpc::short_names::shorten;
 use crate::rpc::status::refused;
 
 /// Longest request id.
@@ -46,6 +49,8 @@ pub(crate) struct Commands {
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
     pub(crate) store: StoreSection,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) token_file: std::path::PathBuf,
 }
 
 impl Commands {
@@ -57,7 +62,7 @@ impl Commands {
         mut caller: Caller,
         request: pb::ExecuteRequest,
     ) -> Result<pb::ExecuteReply, Status> {
-        let command = parse(&request.command_json)?;
+        let mut command = parse(&request.command_json)?;
         let request_id = request_id(command.name(), &request.request_id)?;
         // Clients of earlier releases name only a user.
         if caller.proof == Proof::Token && caller.user.is_empty() {
@@ -65,10 +70,26 @@ impl Commands {
         }
         self.raft.confirm().await.map_err(|_| crate::rpc::status::leadership_lost())?;
         let (what, records) = (command.name(), self.raft.records());
+        if matches!(caller.proof, Proof::Worker(_))
+            && let Some(answer) = crate::rpc::identity::answer(&records, &command)
+        {
+            return answer;
+        }
         let rights = entrance.rights(&caller, what)?;
         // Before anything is done for it. The leader decides about changes again, with what is not committed yet.
-        if let Err(Refusal::Denied(denied)) = rights.allow_command(&records, &command) {
-            return Err(entrance.refuse(&rights.caller, what, &target(&command), denied));
+        let mut resolved = command.clone();
+        rights.resolve(&records, &mut resolved).map_err(refused)?;
+        let project = match rights.allow_command(&records, &resolved) {
+            Err(Refusal::Denied(denied)) => {
+                return Err(entrance.refuse(&rights.caller, what, &target(&resolved), denied));
+            }
+            allowed => allowed.unwrap_or_else(|_| rights.project().to_owned()),
+        };
+        if rights.are_roles_on
+            && let Some(sealed) =
+                hub_tokens::seal(self.raft.keys(), &project, &request.command_json)?
+        {
+            command = parse(&sealed)?;
         }
         match &command {
             Command::Submit { spec: Spec::Job(job), .. } => {
@@ -88,12 +109,21 @@ impl Commands {
             }
             Command::Query(query) => {
                 leadership.journal.prepare_list(&leadership, &query.kinds).await?;
-                let mut query = query.clone();
-                rights.narrow(&mut query);
-                return reply(self.index.page(&self.raft, &query).await);
+                let (mut query, mut own) = (query.clone(), rights.clone());
+                if let Some(project) =
+                    rights.project_of_filter(&records, &query).map_err(refused)?
+                {
+                    own.caller.project = project;
+                }
+                own.narrow(&mut query);
+                let page = self.index.page(&self.raft, &query).await;
+                return reply(page.map(|page| shorten(&rights, page)));
             }
             Command::Audit { request } => {
-                self.audit_recorder.hurry().await;
+                // A follower asks every second, which would keep repeated events from being combined.
+                if request.search.as_ref().is_none_or(|search| search.after.is_none()) {
+                    self.audit_recorder.hurry().await;
+                }
                 return reply(to_json(&self.audit_log.page(&leadership, request).await?));
             }
             Command::Demand { source, demands } => {
@@ -103,8 +133,22 @@ impl Commands {
                 leadership.reporters.hear(*node, folders);
                 return reply(to_json(&()));
             }
+            Command::Renewal { subject, step } => {
+                let renewal = Renewal {
+                    entrance,
+                    peers: &self.peers,
+                    leadership: &leadership,
+                    token_file: &self.token_file,
+                    has_store_role: !self.store.s3.role.is_empty(),
+                    caller: &rights.caller,
+                    request_id: &request_id,
+                    subject: *subject,
+                };
+                return reply(to_json(&renewal.take(*step).await?));
+            }
             Command::Whoami => {
-                return reply(to_json(&Rights { store_uri: entrance.store_uri.clone(), ..rights }));
+                let (store_uri, store_prefix) = (entrance.store_uri.clone(), rights.prefix());
+                return reply(to_json(&Rights { store_uri, store_prefix, ..rights }));
             }
             Command::Seal { name, value } => {
                 return reply(to_json(&entrance.seal(rights.project(), name, value)?));
@@ -129,8 +173,9 @@ impl Commands {
                 view.retain(|project| rights.has(Role::Viewer, project));
                 return reply(to_json(&view));
             }
-            Command::Workers => {
-                let mut workers = leadership.workers().await?;
+            Command::Workers | Command::AllWorkers => {
+                let mut workers =
+                    leadership.workers(matches!(command, Command::AllWorkers)).await?;
                 let may_read =
                     |id: &str| rights.allow(&records, Action::Workload(Role::Viewer, id)).is_ok();
                 for worker in &mut workers {
@@ -141,7 +186,12 @@ impl Commands {
                 return reply(to_json(&workers));
             }
             Command::Flight { job, generation, stacks } => {
-                let key = entrance.find(&rights, what, |records| job_key(records, job))?;
+                let key = entrance.find(
+                    &rights,
+                    what,
+                    (&[KIND_JOB, KIND_COMMAND][..], job.as_str()),
+                    |records| job_key(records, job),
+                )?;
                 return self
                     .flight(&leadership, &format!("@{}", key.id), *generation, *stacks)
                     .await;
@@ -158,7 +208,8 @@ impl Commands {
             _ => Vec::new(),
         };
         let answer = leadership.request(rights.caller.clone(), command, request_id).await?;
-        Ok(pb::ExecuteReply { json: entrance.answer(&rights, what, makes_key, answer)?, notices })
+        let json = shorten(&rights, entrance.answer(&rights, what, makes_key, answer)?);
+        Ok(pb::ExecuteReply { json, notices })
     }
 
     /// Only the index knows whether archived records belong to a project.
@@ -191,7 +242,7 @@ impl Commands {
         id: &str,
     ) -> Result<pb::ExecuteReply, Status> {
         let records = self.raft.records();
-        let key = entrance.find(rights, "get", |records| match kind {
+        let key = entrance.find(rights, "get", (&[kind][..], id), |records| match kind {
             KIND_WORKLOAD => Ok(find_any(records, id)?.0),
             KIND_ANY_RUN => run::find(records, id).map_err(refused),
             _ => find(records, kind, id),
@@ -202,7 +253,7 @@ impl Commands {
             let inherited = run::is_in_discarded(&records, &found.json);
             answer.is_discarded = inherited.map_err(refused)?;
         }
-        reply(to_json(&answer))
+        reply(to_json(&answer).map(|json| shorten(rights, json)))
     }
 
     async fn flight(
@@ -230,7 +281,10 @@ pub(crate) fn target(command: &Command) -> String {
         }
         Command::Resume { name, .. } => format!("{KIND_WORKLOAD}/{name}"),
         Command::Register { name, .. } => format!("{}/{name}", api::records::KIND_MODEL),
-        Command::Drain { worker, .. } | Command::Undrain { worker } => format!("worker/{worker}"),
+        Command::Drain { worker, .. }
+        | Command::Undrain { worker }
+        | Command::ForgetWorker { worker } => format!("worker/{worker}"),
+        Command::Renewal { subject, .. } => subject.command().to_owned(),
         Command::Log(log) => format!("run/{}", log.run),
         Command::Experiment(edit) => {
             let name = edit.id.as_deref().or(edit.title.as_deref());

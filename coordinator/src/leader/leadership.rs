@@ -17,7 +17,7 @@ use api::spending::{Idle, Request};
 use api::{Generation, Name, Rank};
 use coordinator_core::members::Members;
 use coordinator_core::records::Archiving;
-use coordinator_core::{Input, Millis, SessionId, TaskPlace, Write};
+use coordinator_core::{Input, Millis, RecordKey, SessionId, TaskPlace, Write};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -54,10 +54,14 @@ pub(crate) enum LeaderInput {
     NameJournal { reply: oneshot::Sender<()> },
     /// Changes the records of the audit log, and adds events. The reply follows the commit of all earlier transactions.
     Audit { writes: Vec<Write>, events: Vec<Event>, reply: oneshot::Sender<()> },
+    /// Removes the notes of deletions that have ended. The reply follows the commit.
+    Forget { notes: Vec<RecordKey>, reply: oneshot::Sender<()> },
     /// The next step of a change of the coordinators. The reply follows its commit; false: another step was faster.
     Members { next: Members, reply: oneshot::Sender<bool> },
+    /// Replaces the record of the signing keys. The reply follows the commit; false: it was no longer `former`.
+    Keys { former: Option<Arc<[u8]>>, next: Vec<u8>, reply: oneshot::Sender<bool> },
     /// Asks for the workers.
-    Workers { reply: oneshot::Sender<Vec<WorkerView>> },
+    Workers { all: bool, reply: oneshot::Sender<Vec<WorkerView>> },
     /// Asks for the sessions of the workers that run a workload.
     Sessions { workload: Name, generation: Generation, reply: oneshot::Sender<Vec<SessionHandle>> },
     /// Asks for the leader's time, and for what is idle.
@@ -146,14 +150,28 @@ impl Leadership {
         self.ask(|reply| LeaderInput::Audit { writes, events, reply }).await
     }
 
+    /// Commits other signing keys. False if their record is no longer `former`.
+    pub(crate) async fn replace_keys(
+        &self,
+        former: Option<Arc<[u8]>>,
+        next: Vec<u8>,
+    ) -> Result<bool, Status> {
+        self.ask(|reply| LeaderInput::Keys { former, next, reply }).await
+    }
+
+    /// Returns when these notes of deletions are removed.
+    pub(crate) async fn forget(&self, notes: Vec<RecordKey>) -> Result<(), Status> {
+        self.ask(|reply| LeaderInput::Forget { notes, reply }).await
+    }
+
     /// Commits other coordinators. False if they were decided before the last change.
     pub(crate) async fn regroup(&self, next: Members) -> Result<bool, Status> {
         self.ask(|reply| LeaderInput::Members { next, reply }).await
     }
 
-    /// The workers.
-    pub(crate) async fn workers(&self) -> Result<Vec<WorkerView>, Status> {
-        self.ask(|reply| LeaderInput::Workers { reply }).await
+    /// The workers. `all`: also those that are lost or have left.
+    pub(crate) async fn workers(&self, all: bool) -> Result<Vec<WorkerView>, Status> {
+        self.ask(|reply| LeaderInput::Workers { all, reply }).await
     }
 
     /// Has the workers upload the points that they hold back for the idle replicas of a workload.

@@ -18,7 +18,7 @@ use axum::extract::ConnectInfo;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{FeatureGroup, Request as Asked, name_of};
 use coordinator_core::kinds::team::Key;
-use coordinator_core::rights::{Action, Denied, Rights};
+use coordinator_core::rights::{Action, Denied, Meaning, Rights};
 use coordinator_core::{Millis, RecordKey, Records};
 use futures::{Stream, StreamExt};
 use gateway::Certified;
@@ -28,6 +28,7 @@ use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
 
 use crate::raft_node::RaftHandle;
+use crate::rpc::identity::Claim;
 use crate::rpc::peers::FORWARDED_KEY;
 use crate::rpc::status::refused;
 use crate::rpc::token::{self, TokenCheck};
@@ -90,12 +91,16 @@ impl Entrance {
             }
             return Ok(Caller { user: named.user.chars().take(USER_CHARS_MAX).collect(), ..named });
         }
+        if let Some(claim) = Claim::of(request) {
+            claim.check(&self.raft.records())?;
+            return Ok(Caller { proof: Proof::Worker(claim.worker), ..Caller::default() });
+        }
         let text = shown.to_str().unwrap_or_default();
-        match Credential::verify(&self.token.secret(), text).map(|it| it.caller()) {
+        match self.token.keys.verify(text).map(|it| it.caller()) {
             Some(own) if named.project.is_empty() => Ok(own),
             Some(own) => Ok(Caller { project: named.project, ..own }),
             None if Credential::parse(text).is_some() => Err(Status::unauthenticated(
-                "the key is damaged or belongs to another cluster: `cluster login` takes another one",
+                "the key is damaged, retired or belongs to another cluster: `cluster login` takes another one",
             )),
             None => Err(token::refused("wrong cluster token")),
         }
@@ -146,10 +151,19 @@ impl Entrance {
         &self,
         rights: &Rights,
         what: &str,
+        (kinds, name): (&[&str], &str),
         find: impl Fn(&Records) -> Result<RecordKey, Status>,
     ) -> Result<RecordKey, Status> {
         let records = self.raft.records();
-        let key = match find(&rights.readable(&records)) {
+        let own = match rights.meaning(&records, kinds, name).map_err(refused)? {
+            Meaning::In(project) => records.of_project(&project),
+            // Clients ask before they create a record.
+            Meaning::Foreign(text) if what == "get" || find(&rights.readable(&records)).is_ok() => {
+                return Err(Status::not_found(text));
+            }
+            Meaning::Foreign(_) | Meaning::Plain => rights.readable(&records),
+        };
+        let key = match find(&own) {
             Err(missing) if missing.code() == Code::NotFound && !rights.is_administrator => {
                 find(&records).map_err(|_| missing)?
             }
@@ -198,7 +212,14 @@ impl Entrance {
         items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Items<T> {
         if first.caller.proof == Proof::Token {
-            return Box::pin(items);
+            // It does not know which token its caller has shown. A client with the present one calls again.
+            let ring = self.token.keys.watch();
+            let retired = move || ring.borrow().tokens.iter().filter(|it| it.is_retired).count();
+            let at_first = retired();
+            return Box::pin(items.map(move |item| match retired() == at_first {
+                true => item,
+                false => Err(Status::unavailable("a token was retired: try again")),
+            }));
         }
         let (entrance, mut checked) = (self.clone(), Instant::now());
         Box::pin(items.map(move |item| {
@@ -230,7 +251,7 @@ impl Entrance {
         // Viewers can copy the result, so a worker opens it only for this project (`worker/src/tenant.rs`).
         let bound = Secret::new(format!("\0{project}\0{}", value.reveal()));
         let value = if name.starts_with("webhook ") { value } else { &bound };
-        seal_secret(&self.token.secret(), name, value).ok_or_else(long)
+        seal_secret(&self.token.keys.current(), name, value).ok_or_else(long)
     }
 
     /// Checks the answer to a change, and adds the secret if it is a new key. A repeated request id is answered with the record
@@ -257,8 +278,7 @@ impl Entrance {
             return Ok(json);
         }
         let mut answer: serde_json::Value = serde_json::from_slice(&json).map_err(internal)?;
-        let key =
-            answer["record"]["id"].as_str().and_then(|id| Credential::of(&self.token.secret(), id));
+        let key = answer["record"]["id"].as_str().and_then(|id| self.token.keys.credential(id));
         let key = key.ok_or_else(|| Status::internal("the new key has no id"))?;
         answer["secret"] = key.text().reveal().into();
         Ok(answer.to_string().into_bytes())

@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use api::Secret;
+use api::caller::{Caller, Front};
 use api::pb::worker_session_server::WorkerSession;
 use api::pb::{CoordinatorFrame, WorkerFrame};
+use api::protocol::command::Command;
 use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use coordinator_core::SessionId;
 use coordinator_core::members::Members;
@@ -25,6 +27,7 @@ use crate::flight::{Answer, Questions};
 use crate::leader::leadership::{LeaderInput, Leadership, Leaderships};
 use crate::logs::LogWindow;
 use crate::rpc::hosts::Hosts;
+use crate::rpc::identity::Claim;
 use crate::rpc::peers::Peers;
 use crate::rpc::session_handle::{Acknowledgements, Closing, OUTBOX_MAX, SessionHandle};
 use crate::rpc::status::{leadership_lost, not_leading};
@@ -71,11 +74,31 @@ impl WorkerSession for SessionService {
         };
         let (members, examine) =
             (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
-        let (handle, writer) = open_session(&leadership.over, members, examine);
+        let (mut handle, writer) = open_session(&leadership.over, members, examine);
+        // Only now, because a follower may not know the worker yet.
+        handle.claim = Claim::of(&request);
+        if let Some(claim) = &handle.claim {
+            let found = claim.check(&self.peers.raft.records())?;
+            if let Some(command) = claim.end_renewal(found) {
+                tokio::spawn(end_renewal(leadership.clone(), command));
+            }
+        }
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
         Ok(Response::new(Box::pin(stream::unfold(writer, Writer::next))))
+    }
+}
+
+/// Changes the identity of a worker.
+async fn record(leadership: &Leadership, command: Command) -> Result<(), Status> {
+    let caller = Caller::token("").at(Front::Cluster, None);
+    leadership.request(caller, command, store::nonce()).await.map(drop)
+}
+
+async fn end_renewal(leadership: Leadership, command: Command) {
+    if let Err(status) = record(&leadership, command).await {
+        warn!(why = status.message(), "the former key of a worker holds until it connects again");
     }
 }
 
@@ -99,6 +122,7 @@ fn open_session(
         closing: closing.clone(),
         offloads: Arc::default(),
         uploads: Some(Arc::default()),
+        claim: None,
     };
     (handle, Writer { messages, acknowledged, members, examine, ended: false, _guard, closing })
 }
@@ -208,8 +232,22 @@ impl Reader {
             return Err(Status::invalid_argument("the first message of a session must be a hello"));
         };
         self.check(&hello)?;
+        if self.handle.claim.is_none() {
+            let TokenCheck { keys, workers } = &self.service.token;
+            workers.admit(keys, self.session.0, self.handle.closing.clone(), &hello)?;
+        }
+        if let Some(claim) = &self.handle.claim {
+            let found = claim.check(&self.service.peers.raft.records())?;
+            if let Some(command) = claim.bind(found, &hello.isolation)? {
+                // The worker tries again.
+                let bound = record(&self.leadership, command).await;
+                bound.map_err(|status| Status::unavailable(status.message().to_owned()))?;
+            }
+        }
         // The leader must not know the secret.
         hello.token = Secret::new("");
+        // Heavy tasks need the token.
+        hello.takes_offloads &= self.handle.claim.is_none();
         let (worker, tasks) = (hello.name.to_string(), hello.tasks.len());
         info!(session = self.session.0, %worker, tasks, "a worker has connected");
         self.handle.acknowledgements.forwarded(sequence);
@@ -221,7 +259,15 @@ impl Reader {
 
     fn check(&self, hello: &WorkerHello) -> Result<(), Status> {
         let SessionService { token, cluster_id, .. } = &self.service;
-        if !token.accepts(hello.token.reveal().as_bytes()) {
+        if let Some(Claim { worker, .. }) =
+            self.handle.claim.as_ref().filter(|it| it.worker != hello.name)
+        {
+            return Err(Status::permission_denied(format!(
+                "it has the name `{}`, but the key of worker `{worker}`: each worker needs its own",
+                hello.name
+            )));
+        }
+        if self.handle.claim.is_none() && !token.accepts(hello.token.reveal().as_bytes()) {
             return Err(refused("the worker has a wrong cluster token"));
         }
         if hello.cluster_id != *cluster_id {
@@ -244,7 +290,10 @@ impl Reader {
                 }
             };
             let Some(frame) = frame else { return Ok(()) };
-            let (sequence, message) = parse(&frame)?;
+            let (sequence, mut message) = parse(&frame)?;
+            if let Some(claim) = &self.handle.claim {
+                claim.confine(&mut message, &self.service.peers.raft.records());
+            }
             if sequence <= last {
                 return Err(Status::invalid_argument(format!(
                     "frame {sequence} came after frame {last}: the numbers must increase"

@@ -12,6 +12,7 @@ use api::spec::buckets::Publication;
 use client::ClusterClient;
 use coordinator::task_handlers::{TaskHandlers, of_store};
 use coordinator_core::kinds::analysis::{GATHER, READ_FINDINGS};
+use coordinator_core::kinds::backup::BACK_UP;
 use coordinator_core::kinds::child::PREPARE;
 use coordinator_core::kinds::model::{COMBINE, IMPORT, IMPORT_LOGGED};
 use coordinator_core::kinds::pipeline::{CHECK_JOB, DESCRIBE};
@@ -20,11 +21,17 @@ use coordinator_core::kinds::recommendation::SEND_LOAD;
 use coordinator_core::kinds::{alarm, tuning};
 use sagemaker::ApiOptions;
 use serde_json::Value;
+use store::confined::Confinement;
 use store::{Store, StoreError};
 use worker::offload::Order;
 
 /// Adds those that run in the coordinator's process.
 pub fn add_light(handlers: &mut TaskHandlers, options: &ApiOptions, client: &ClusterClient) {
+    handlers.add(
+        &BACK_UP,
+        &(options.clone(), client.clone()),
+        crate::commands::backup::task::back_up,
+    );
     handlers.add(&alarm::READ, client, metrics::read);
     handlers.add(&tuning::READ_OBJECTIVE, client, objective::read);
     handlers.add(&CHECK_JOB, &(), async |(), job: JobSpec| {
@@ -54,7 +61,8 @@ pub async fn run_heavy(Order { task, host, scratch }: Order) -> Result<Value, Ta
     handlers.add(&SEND_LOAD, &options, async |options, test| {
         load::test(options, test).await.map_err(TaskError::lasting)
     });
-    handlers.run(&task.work, task.input).await
+    let confinement = task.reach.map(|reach| Confinement { reach, store: task.store, rule: None });
+    handlers.run(&task.work, task.input, confinement).await
 }
 
 async fn publish(options: ApiOptions, publication: Publication) -> Result<(), TaskError> {

@@ -67,7 +67,19 @@ impl ClusterClient {
     /// # Errors
     /// If the addresses, the certificates or the token cannot be used.
     pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
-        let coordinators = Coordinators::new(addresses, tls, token)?;
+        Self::with_keys(addresses, tls, &store::SigningKeys::of_token(token.clone()))
+    }
+
+    /// The same inside a coordinator. It follows a renewal of the token.
+    ///
+    /// # Errors
+    /// See [`ClusterClient::new`].
+    pub fn with_keys(
+        addresses: &[Address],
+        tls: &TlsSection,
+        keys: &store::SigningKeys,
+    ) -> Result<Self> {
+        let coordinators = Coordinators::new(addresses, tls, keys.clone())?;
         let client = Self {
             coordinators,
             outbox: Arc::default(),
@@ -75,7 +87,7 @@ impl ClusterClient {
             prints_notices: false,
             request_id: None,
         };
-        Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
+        Ok(client.as_caller(match store::Credential::parse(keys.token().reveal()) {
             Some(key) => key.caller(),
             None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
         }))
@@ -167,7 +179,9 @@ impl ClusterClient {
         let mut all: Vec<RecordOf<Model>> =
             self.records(KIND_MODEL, Vec::from_iter(filter)).await?;
         // A filter compares names such as `1` and `01` as numbers.
-        all.retain(|one| name.is_none_or(|name| one.name == *name));
+        all.retain(|one| {
+            name.is_none_or(|name| coordinator_core::full_name::same(&one.name, name))
+        });
         all.sort_by_cached_key(model::id);
         Ok(all)
     }
@@ -236,6 +250,14 @@ impl ClusterClient {
     /// See [`ClientError`].
     pub async fn workers(&self) -> Result<Vec<WorkerView>> {
         self.execute(&Command::Workers).await
+    }
+
+    /// The workers, with those that are lost or have left.
+    ///
+    /// # Errors
+    /// `Invalid` if the leader has an earlier release.
+    pub async fn all_workers(&self) -> Result<Vec<WorkerView>> {
+        self.execute(&Command::AllWorkers).await
     }
 
     /// What waits and why, and what the projects use.

@@ -59,7 +59,8 @@ impl FromRequestParts<MlflowOptions> for Caller {
             ),
             _ => (String::new(), foreign),
         };
-        let (shown, task) = match (gate.identify(&text), Identity::of(&options.token, &text)) {
+        let identity = options.keys.accepted().iter().find_map(|key| Identity::of(key, &text));
+        let (shown, task) = match (gate.identify(&text), identity) {
             (Some(shown), _) => (shown, None),
             (None, Some(identity)) => {
                 gate.ready().await?;
@@ -84,12 +85,12 @@ impl FromRequestParts<MlflowOptions> for Caller {
 }
 
 /// Credentials that name a process are those of its job. While roles are off, it may still do everything.
-fn of_identity(gate: &Gate, Identity { user, task }: &Identity) -> caller::Caller {
+fn of_identity(gate: &Gate, Identity { user, task, worker }: &Identity) -> caller::Caller {
     let named = caller::Caller::named(user);
     let Some(task) = task else { return named };
     let records = gate.records();
     if are_on(&records) {
-        return caller::Caller { proof: Proof::Job(task.clone()), ..named };
+        return caller::Caller { proof: Proof::Job(task.clone()), worker: worker.clone(), ..named };
     }
     let project = project_of_workload(&records, task.workload.as_str());
     caller::Caller {

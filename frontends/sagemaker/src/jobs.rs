@@ -10,6 +10,7 @@ use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use api::{JobSpec, Name, Secret};
 use client::{ClientError, Optional};
+use coordinator_core::full_name::same;
 use coordinator_core::kinds::publish;
 use serde_json::{Map, Value};
 use store::{Tree, save_source, seal_secret};
@@ -87,7 +88,7 @@ pub(crate) fn of_training() -> Condition {
 pub(crate) async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>> {
     for kind in KINDS {
         let newest = get(api, kind, name.as_str()).await?;
-        if let Some(job) = newest.filter(|job| job.name == *name && request_of(job).is_some()) {
+        if let Some(job) = newest.filter(|job| same(&job.name, name) && request_of(job).is_some()) {
             return Ok(Some(job));
         }
     }
@@ -98,7 +99,7 @@ pub(crate) async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<
     ];
     let query = Query { kinds: KINDS.map(str::to_owned).into(), filter, ..Query::default() };
     let found = api.client.query::<Workload<Spec>>(&query).await?.records.into_iter();
-    Ok(found.map(|found| found.record).rfind(|job| job.name == *name))
+    Ok(found.map(|found| found.record).rfind(|job| same(&job.name, name)))
 }
 
 async fn get(api: &Api, kind: &str, name: &str) -> Result<Option<Workload<Spec>>> {
@@ -227,14 +228,17 @@ pub(crate) async fn wait_for_end(
 /// The variables with which the script itself uses this API. Only the script gets them: data are fetched with the keys
 /// of the worker. With roles, the worker adds the keys of the job.
 pub(crate) fn access(api: &Api, caller: &Caller) -> BTreeMap<String, String> {
-    let token = &api.options.token;
+    let token = &api.options.keys.token();
     let variables = match api.are_roles_on {
         true => place(&caller.url, &caller.region),
         false => variables(&api.options.store, token, &caller.user, &caller.url),
     };
     let seal = |(name, value): (&str, String)| {
         let value = if name.ends_with("REGION") { caller.region.clone() } else { value };
-        Some((name.to_owned(), seal_secret(token, name, &Secret::new(value))?))
+        Some((
+            name.to_owned(),
+            seal_secret(&api.options.keys.current(), name, &Secret::new(value))?,
+        ))
     };
     variables.into_iter().filter_map(seal).collect()
 }
@@ -247,7 +251,8 @@ pub(crate) async fn source(api: &Api, folder: &Path, runtime: &Environment) -> R
 
 /// Stores a folder as it is.
 pub(crate) async fn store(api: &Api, folder: &Path) -> Result<SourceId> {
-    let store = api.store()?;
+    let prefix = if api.are_roles_on { api.client.store_prefix().await? } else { String::new() };
+    let store = api.store()?.for_project(&prefix);
     let tree = Tree::of_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
 }

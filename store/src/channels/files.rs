@@ -12,7 +12,9 @@ use futures::{Stream, TryStreamExt};
 
 use super::bucket::Object;
 use super::select::{Source, object_of, select};
+use crate::broker;
 use crate::buckets::{find_keys, folder_of, make_room, path_of, split};
+use crate::confined::{self, Sandbox};
 use crate::encryption::bucket_files::Reader;
 use crate::error::{Place, StoreError};
 use crate::nonce::nonce;
@@ -142,7 +144,9 @@ impl Outputs {
                 return Ok(Self::Server(Store::bucket(section, name)?, key.into()));
             }
         };
-        for folder in [&root, &unfinished] {
+        // A confined task must create it in this way.
+        Sandbox::writing(&root, None)?;
+        for folder in [&root, &unfinished].into_iter().filter(|it| broker::key_of(it).is_none()) {
             fs::create_dir_all(folder).map_err(|error| StoreError::host(folder, &error))?;
         }
         Ok(Self::Folder { root, unfinished })
@@ -164,13 +168,22 @@ impl Outputs {
         };
         let (from, to) = (unfinished.join(format!(".{id}-{}", nonce())), root.join(name));
         let failed = |error: io::Error| StoreError::host(&to, &error);
+        if let Some(key) = broker::key_of(&to) {
+            return broker::written::write((&to, key), (None, true), content, failed).await;
+        }
+        let sandbox = Sandbox::writing(root, None)?;
+        confined::check_path(to.parent().unwrap_or(root))?;
         let written = async {
-            let (mut file, mut content) = (File::create(&from).map_err(failed)?, Box::pin(content));
+            let mut file = sandbox.call(|| File::create(&from)).map_err(failed)?;
+            let mut content = Box::pin(content);
             while let Some(part) = content.try_next().await? {
                 file.write_all(&part).map_err(failed)?;
             }
-            make_room(&to).and_then(|()| move_file(&from, &to)).map_err(failed)?;
-            File::open(to.parent().unwrap_or(root)).and_then(|it| it.sync_all()).map_err(failed)
+            let finish = || {
+                make_room(&to).and_then(|()| move_file(&from, &to))?;
+                File::open(to.parent().unwrap_or(root))?.sync_all()
+            };
+            sandbox.call(finish).map_err(failed)
         };
         written.await.inspect_err(|_| drop(fs::remove_file(&from)))
     }

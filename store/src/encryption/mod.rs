@@ -8,5 +8,8 @@ pub(crate) mod renewal;
 pub(crate) mod sealed_store;
 pub(crate) mod sealing;
 pub(crate) mod secrets;
+pub mod signing;
 pub(crate) mod store_key;
+pub(crate) mod task_secrets;
 pub(crate) mod tickets;
+pub(crate) mod worker_key;

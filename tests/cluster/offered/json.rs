@@ -14,7 +14,9 @@ use crate::common::{
 };
 
 /// Objects whose keys are data, such as the names of metrics.
-const MAPS: [&str; 13] = [
+const MAPS: [&str; 15] = [
+    "users",
+    "projects",
     "labels",
     "host_labels",
     "values",
@@ -43,7 +45,10 @@ const OCCASIONAL: [&str; 8] = [
 /// Commands that print no result, and `train`, which needs large libraries: tests/cluster/train.rs checks its fields.
 const SILENT: [&str; 4] = ["coordinator", "worker", "join", "train"];
 /// Commands that stand for another one, and so print its fields.
-const SAME: [(&str, &str); 14] = [
+const SAME: [(&str, &str); 17] = [
+    ("backup-schedule delete", "delete"),
+    ("backup-schedule list", "get"),
+    ("backup-schedule show", "get"),
     ("checkpoint list", "checkpoints"),
     ("coordinator delete", "coordinator remove"),
     ("coordinator show", "status"),
@@ -180,6 +185,10 @@ impl Fields<'_> {
     fn with_other_coordinators(&mut self) {
         self.run("coordinator list", "");
         self.run("backup", "backup --without-store");
+        fs::write(self.folder.join("backup.key"), "a".repeat(64)).expect("written");
+        self.run("backup-schedule set", "nightly --key-file backup.key --without-store");
+        self.run("backup-schedule run", "");
+        self.run("restore", "nightly --key-file backup.key --list");
         self.run("certs", "--output cluster/tls --new-authority");
         let folder = scratch();
         let hosts = crate::members::Hosts::new(&folder, 3);
@@ -217,6 +226,7 @@ impl Fields<'_> {
         self.run("console", "");
         self.run("invite", "");
         self.run("workers", "");
+        self.run("workers", "--all");
         self.run("drain", "w1");
         eventually("the worker to say why it leaves", || {
             self.start("workers", "").finish().stdout.contains("\"reason\"").then_some(())
@@ -235,11 +245,19 @@ impl Fields<'_> {
         self.run("user add", "ada --administrator");
         self.run("user set", "ada --title Ada");
         self.run("user list", "");
+        self.run("team export", "");
+        fs::write(self.folder.join("team.toml"), "[users.ann]").expect("written");
+        self.run("team apply", "team.toml --dry-run");
         let key = self.run("key create", "--user ada").last_json();
         self.run("key list", "");
         self.run("roles close", "s3://backups/monday");
         self.run("roles open", "s3://backups/monday");
-        for change in ["roles on", "roles show", "roles off"] {
+        self.run("roles allow-webhooks", "hooks.example");
+        self.run("roles forbid-webhooks", "hooks.example");
+        self.run("roles on", "");
+        self.run("certs", "--output cluster/tls --workers w9");
+        self.run("revoke", "w9");
+        for change in ["roles show", "roles off"] {
             self.run(change, "");
         }
         let login = crate::teams::login(
@@ -583,6 +601,11 @@ fn no_field_disappears_and_their_page_is_current() {
     fields.run("audit", "--action tag --limit 1");
     fields.run("audit", "--verify");
     fields.with_a_team();
+    for secret in ["signing-key", "token"] {
+        for (step, options) in [("renew", ""), ("list", ""), ("retire", "--force")] {
+            fields.run(&format!("{secret} {step}"), options);
+        }
+    }
     fields.run("down", "");
     fields.add("up", &up.finish());
     fields.with_an_encrypted_store();

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, chown, symlink};
+use std::os::unix::fs::{OpenOptionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,6 +25,7 @@ use super::{ExecPlan, Fetched};
 use crate::tasks::process::input_of;
 use crate::tenant::jail::Jail;
 use crate::tenant::paths::is_stored_data;
+use crate::tenant::private::hide_processes;
 
 const KEY_FILE: &str = "key";
 const CA_FILE: &str = "ca.pem";
@@ -124,13 +125,17 @@ impl Confinement {
         let data = data.map(|(_, path)| path).chain(&fetched.model).chain(&plan.models);
         let data: Vec<PathBuf> = data.chain([&self.program]).cloned().collect();
         jail.enter(&data)?;
+        if jail.is_private() {
+            hide_processes()?;
+        }
         if let Some(network) = &plan.network {
             network.provide_device()?;
         }
         // Programs open these pipes again, for example as `/dev/stdout`.
         for pipe in [1, 2].into_iter().chain(plan.replica.as_ref().map(|replica| replica.pipe)) {
             let path = format!("/proc/self/fd/{pipe}");
-            if fs::metadata(&path).is_ok_and(|found| found.file_type().is_fifo()) {
+            // A confined replica chooses them, and could pass a named pipe of the host.
+            if fs::read_link(&path).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:")) {
                 chown(path, Some(jail.user.id), None)?;
             }
         }

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::config::{ClusterConfig, TlsSection};
+use api::config::{ClusterConfig, Issuer, S3Section, TlsSection};
 use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, prefix};
 use api::protocol::connect::Link;
 use api::protocol::members::AddressBook;
 use api::protocol::session::{RankLine, RankReport};
-use api::{Address, Name, TaskId};
+use api::{Address, Name, Secret, TaskId};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -60,13 +60,8 @@ impl Access {
         let TlsSection { ca, certificate, key } = &config.tls;
         let (ca, certificate, key) = (absolute(ca), absolute(certificate), absolute(key));
         let (token_file, own) = (&config.cluster.token_file, &config.cluster.dir);
-        // `cluster certs` leaves it there.
-        let authority = ca.parent().map(|folder| folder.join("ca.key")).unwrap_or_default();
-        let secrets = [dir, own, token_file, &key, &authority, &config.store.encryption.key_file];
-        let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
-        let of_google = of_google.iter().chain([&config.store.gcs.credentials_file]);
-        let secrets = secrets.into_iter().chain(of_google).chain(config_file);
-        let secrets = secrets.map(|path| absolute(path));
+        let secrets = [dir].into_iter().chain(config_file).map(|path| absolute(path));
+        let secrets = secrets.chain(config.secret_paths());
         Self {
             secrets: secrets.filter(|path| path.parent().is_some()).collect(),
             coordinators: coordinators.clone(),
@@ -93,10 +88,25 @@ impl Access {
         Ok(self)
     }
 
+    /// See [`has_issued_keys`].
+    pub(crate) fn use_issuer(&self, own: &Secret, s3: &mut S3Section) {
+        if let Some(tunnel) = self.tunnel.as_ref().filter(|_| has_issued_keys(own, s3)) {
+            let (url, key_file) = (tunnel.url.clone(), self.token_file.clone());
+            s3.issuer = Some(Issuer { url, key: None, key_file, grant: String::new() });
+        }
+    }
+
     /// Those that the worker knows now.
     pub(crate) fn coordinators(&self) -> Vec<Address> {
         AddressBook::new(&self.dir, &self.coordinators).addresses()
     }
+}
+
+/// A worker with an identity and without keys for S3 gets short-lived ones, if the store has a role.
+pub fn has_issued_keys(own: &Secret, s3: &S3Section) -> bool {
+    !s3.role.is_empty()
+        && s3.access_key_id.is_empty()
+        && store::WorkerKey::parse(own.reveal()).is_some()
 }
 
 /// The private folder of an app. For `cluster`, it is that of a cluster on other hosts.
@@ -156,7 +166,8 @@ impl App {
             };
             let report = RankReport::Listening { address, fingerprint: String::new() };
             shared.ledger.report(&task, RankLine { generation: task.generation, report });
-            let router = Router::new().fallback(pass);
+            let guard = axum::middleware::from_fn(gateway::refuse_workers);
+            let router = Router::new().fallback(pass).layer(guard);
             gateway::serve(listener, router, limits, CancellationToken::new()).await;
         })))
     }

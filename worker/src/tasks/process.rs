@@ -118,6 +118,7 @@ fn start(launch: &Launch) -> io::Result<Started> {
     let has =
         |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
     command.envs(&launch.environment).envs(api::outside::variables(has));
+    launch.limits.enclose(&mut command)?;
     let mut child = command.spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("{}: {error}", launch.program.display()))
     })?;
@@ -139,6 +140,9 @@ fn start(launch: &Launch) -> io::Result<Started> {
         .spawn(move || {
             // It does not matter if nobody waits for the status.
             let _ = sender.send(waited.wait(child));
+            // As the first process of a container, the worker inherits what the task has left, such as its broker.
+            let left = || waitid(Id::PGid(Pid::from_raw(pid.cast_signed())), WaitPidFlag::WEXITED);
+            while std::process::id() == 1 && left().is_ok() {}
         })
         .inspect_err(|_| group.kill())?;
     let record = admitted.and(record).inspect_err(|_| group.kill())?;
@@ -181,6 +185,11 @@ impl Group {
     /// Sends SIGTERM to all processes, unless the first one has ended.
     pub(crate) fn terminate(&self) {
         self.signal(&lock(&self.pid), Signal::SIGTERM);
+    }
+
+    /// Sends SIGSTOP to all processes, unless the first one has ended.
+    pub(crate) fn suspend(&self) {
+        self.signal(&lock(&self.pid), Signal::SIGSTOP);
     }
 
     /// The first process moves to another group, which gets the signals from now on.

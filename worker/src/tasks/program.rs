@@ -18,13 +18,12 @@ use std::sync::Arc;
 
 use api::protocol::environment::{TaskPlace, task_environment};
 use api::protocol::events::CheckpointFact;
-use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment};
+use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment, TaskSecrets};
 use api::protocol::tenant::Tenant;
 use api::rules::Watch;
 use api::spec::command::{CommandSpec, SourceId};
 use api::spec::transform::{BatchWork, Share};
 use api::{Generation, Rank, TaskId};
-use store::derive_secret;
 
 use crate::host::network::nccl_environment;
 use crate::output::metrics::Sources;
@@ -33,6 +32,7 @@ use crate::tasks::app::App;
 use crate::tasks::run_folder::Layout;
 use crate::tasks::surroundings::Surroundings;
 use crate::tenant::Tenancy;
+use crate::tenant::built_in::Plan;
 use crate::working::Working;
 
 /// A program and its part in the cluster.
@@ -40,7 +40,7 @@ use crate::working::Working;
 pub(crate) struct Program {
     pub(crate) path: PathBuf,
     pub(crate) arguments: Vec<String>,
-    /// What it can read on its standard input, unless that is its control socket.
+    /// What it can read on its standard input. If that is its control socket, the orders follow.
     pub(crate) input: Vec<u8>,
     /// Where it runs; absent: where the worker does.
     pub(crate) folder: Option<PathBuf>,
@@ -156,6 +156,7 @@ fn as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assignment> {
         per_host: command.peers.iter().filter(|peer| Some(peer.ip()) == host).count() as u32,
         share: Some(Box::new(Share { batch, command: task.workload.clone(), rank, instances })),
         serving: Default::default(),
+        queue: None,
     }))
 }
 
@@ -164,10 +165,12 @@ impl Program {
         task: &TaskId,
         assignment: Box<Assignment>,
         tenant: Option<Tenant>,
+        secrets: &TaskSecrets,
         shared: &Surroundings,
     ) -> Self {
         let mut assignment = as_replica(task, &assignment).map_or(assignment, Box::new);
-        let tenancy = tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, shared)));
+        let tenancy =
+            tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, secrets, shared)));
         if let Assignment::Serve(serve) = &mut *assignment {
             serve.serving.model_memory = replica::model_memory(serve, shared);
         }
@@ -200,13 +203,21 @@ impl Program {
                 ("replica", task.rank, TaskPlace { threads, ..alone })
             }
             Assignment::Command(command) => {
-                return command::program(task, command.clone(), None, tenancy.as_ref(), shared);
+                return command::program(
+                    task,
+                    command.clone(),
+                    None,
+                    tenancy.as_ref(),
+                    secrets,
+                    shared,
+                );
             }
         };
         let own = task_environment(&place).into_iter().map(|(key, value)| (key.into(), value));
         let (mut environment, mut exec) = (own.collect::<BTreeMap<String, String>>(), None);
         if let Assignment::Serve(serve) = &*assignment
-            && let Some(programs) = replica::programs(task, serve, tenancy.as_ref(), shared)
+            && let Some(programs) =
+                replica::programs(task, serve, tenancy.as_ref(), secrets, shared)
         {
             (environment, note, exec) = (programs.environment, programs.note, Some(programs.exec));
         }
@@ -216,16 +227,7 @@ impl Program {
             let nccl = nccl_environment(shared.data.address);
             environment.extend(nccl.into_iter().map(|(name, value)| (name.into(), value)));
         }
-        // The workloads of an endpoint share it. They are named `NAME` or `NAME--2`, and a long name is cut for the number.
-        let owner = match &*assignment {
-            Assignment::Serve(serve) => {
-                let name = serve.endpoint.as_str();
-                let numbered = name.rsplit_once("--").filter(|(_, it)| it.parse::<u32>().is_ok());
-                format!("{:.58}", numbered.map_or(name, |(name, _)| name))
-            }
-            _ => task.workload.to_string(),
-        };
-        let secret = derive_secret(&shared.token, &format!("replicas of {owner}"));
+        let secret = secrets.replicas.clone();
         let inquiry = match &*assignment {
             Assignment::Train(train) if rank == Rank(0) && !train.spare => {
                 Some(Inquiry::of_job(&train.spec))
@@ -236,7 +238,7 @@ impl Program {
             Assignment::Train(train) => train.watch.clone(),
             _ => Watch::default(),
         };
-        Self {
+        let mut program = Self {
             inquiry,
             watch,
             path: shared.program.clone(),
@@ -251,7 +253,7 @@ impl Program {
                 is_rank: matches!(*assignment, Assignment::Train(_)),
                 first: Box::new(RankOrder::Assignment {
                     assignment,
-                    store: shared.store.clone(),
+                    store: Tenancy::store_for(tenancy.as_deref(), shared),
                     data: shared.data.clone(),
                     serve: shared.serve.clone(),
                     exec,
@@ -261,6 +263,12 @@ impl Program {
             },
             tenancy,
             ..Self::default()
+        };
+        let jail = program.tenancy.as_ref().and_then(|it| it.built_in.as_ref());
+        if let (Some(jail), Control::Socket { first, .. }) = (jail, &mut program.control) {
+            let is_set = |name: &str| program.environment.contains_key(name);
+            program.input = Plan::input(jail, (task, &shared.program), first, is_set);
         }
+        program
     }
 }

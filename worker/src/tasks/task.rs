@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::config::StoreSection;
@@ -42,7 +42,7 @@ pub(crate) use self::handle::{OVERSTAYED, TaskHandle};
 use self::link::Link;
 use self::orders::before_signal;
 use self::reports::Reader;
-use crate::host::cgroup::TaskGroup;
+use crate::host::cgroup::{Fence, TaskGroup};
 use crate::host::gpu_use::GpuWatch;
 use crate::host::resources::{device_environment, measurable};
 use crate::host::usage::Usage;
@@ -60,6 +60,8 @@ use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::warm;
 use crate::tenant::acting::Acting;
+use crate::tenant::built_in;
+use crate::tenant::fences::{Fenced, Fences};
 
 /// Longest report. It must fit into one frame of the session.
 const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
@@ -113,6 +115,11 @@ pub(crate) struct Task {
     acting: Acting,
     /// Given for a user's program that has a socket.
     link: Option<Arc<Link>>,
+    /// With `--strict`, that of its project, and why the task must end for the sake of the disk.
+    fence: Option<Arc<Fence>>,
+    disk: watch::Receiver<Option<String>>,
+    /// Its processes, for the thread that watches the disk.
+    processes: Arc<OnceLock<Group>>,
 }
 
 /// The settings of the store for ranks. Credentials that the configuration lacks come from the
@@ -170,6 +177,9 @@ impl Task {
             now,
             acting,
             link,
+            fence: None,
+            disk: watch::channel(None).1,
+            processes: Arc::default(),
         };
         (task, handle)
     }
@@ -180,9 +190,12 @@ impl Task {
         // The log stays open until the files and the checkpoint of the process are saved.
         let mut log: Option<Capture> = None;
         let is_ours = self.program.control.is_socket();
-        let many = self.program.tenancy.as_ref().and_then(|it| Some(it.jail.as_ref()?.many(&id)));
+        let tenancy = self.program.tenancy.as_ref();
+        let many =
+            tenancy.and_then(|it| Some(it.jail.as_ref().or(it.built_in.as_ref())?.many(&id)));
         let (now, link) = (self.now.clone(), self.link.clone());
-        let cause = self.live(&mut log).await.unwrap_or_else(not_started);
+        let mut fenced = None;
+        let cause = self.live(&mut log, &mut fenced).await.unwrap_or_else(not_started);
         if let Some(many) = many {
             // Most tasks have none.
             let _ = tokio::fs::remove_dir_all(many).await;
@@ -204,6 +217,10 @@ impl Task {
                 let _ = timeout(UPLOAD_TIMEOUT, shared.archive.flush(false)).await;
             }
         }
+        if let Some(Fenced { fence, disk }) = fenced {
+            drop(fence);
+            disk.leave().await;
+        }
         info!(task = %id, %cause, "task ended");
         if now.has_left() {
             shared.ledger.saved(&id, fact);
@@ -216,11 +233,21 @@ impl Task {
         id
     }
 
-    async fn live(mut self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
+    async fn live(
+        mut self,
+        log: &mut Option<Capture>,
+        fenced: &mut Option<Fenced>,
+    ) -> io::Result<ExitCause> {
         if let Some(tenancy) = self.program.tenancy.clone() {
             let mut kill = self.kill.clone();
+            let (shared, workload) = (self.shared.clone(), self.id.workload.clone());
+            let enter = async {
+                let jail = tenancy.jail.clone().or_else(|| tenancy.built_in.clone());
+                *fenced = Fences::admit(shared, tenancy.tenant.clone(), jail, workload).await?;
+                tenancy.enter().await
+            };
             self.acting = tokio::select! {
-                entered = tenancy.enter() => match entered {
+                entered = enter => match entered {
                     Ok(acting) => acting,
                     Err(error) => {
                         let message = clip(&error.to_string());
@@ -231,6 +258,10 @@ impl Task {
                     return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
                 }
             };
+        }
+        if let Some(Fenced { fence, disk }) = &*fenced {
+            (self.fence, self.disk) = (Some(Arc::clone(fence)), disk.verdict());
+            self.processes = disk.processes();
         }
         if self.program.control.is_socket() {
             // A replica that starts a program of the user has folders, too. They must stay while it runs.
@@ -264,7 +295,10 @@ impl Task {
                 return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
             }
         }
-        let limits = self.shared.control_groups.create(&self.id, &self.granted)?;
+        let mut limits = self.shared.control_groups.create(&self.id, &self.granted)?;
+        if let Some(fence) = self.fence.clone() {
+            limits.fence_in(fence).inspect_err(|_| limits.remove())?;
+        }
         let ended = self.live_within(&limits, log).await;
         // Takes a while if processes are left in them.
         let _ = tokio::task::spawn_blocking(move || limits.remove()).await;
@@ -294,6 +328,7 @@ impl Task {
         let (started, _warm) =
             warm::spawn(&shared.spawner, &shared.warm, launch, &folder, kill).await?;
         let Started { pid, record, guard, control, stdout, stderr, ended } = started;
+        self.processes.get_or_init(|| guard.0.clone());
 
         self.record(record).await?;
         info!(task = %id, pid, "task started");
@@ -352,7 +387,9 @@ impl Task {
             self.supervise((pid, &guard.0), ended, &mut reports, &said_last, limits).await;
         let end = Instant::now().into_std();
         drop(accepting);
-        let ordered = self.kill.borrow().clone().or(killed);
+        let is_ordered = self.kill.borrow().is_some();
+        let too_large = self.disk.borrow().clone().filter(|_| !is_ordered && !status.success());
+        let ordered = self.kill.borrow().clone().or(killed).or_else(|| too_large.clone());
         let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
         let exceeded = exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success());
         let is_lost = signal == Some(true) && ordered.is_none() && exceeded.is_none();
@@ -381,9 +418,12 @@ impl Task {
         let last_error = last_error.ok().and_then(|last| last.reason(status, end));
         let last_error = told.filter(|told| !told.is_empty()).or(last_error).unwrap_or_default();
         let failed = lock(&failed).take();
-        let mut cause = match exceeded {
-            Some(limit) => ExitCause::OutOfMemory { limit },
-            None => exit_cause(status, ordered, failed, &last_error),
+        let mut cause = match (exceeded, too_large) {
+            (Some(limit), _) => ExitCause::OutOfMemory { limit },
+            (_, Some(message)) => {
+                ExitCause::Code { code: 1, message, retryable: false, damaged: None }
+            }
+            _ => exit_cause(status, ordered, failed, &last_error),
         };
         if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) =
             (&mut cause, &self.link)
@@ -449,6 +489,7 @@ impl Task {
                     true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
                     false => kill().await,
                 },
+                Ok(()) = self.disk.changed() => kill().await,
                 reason = stop_watch.stopped(), if is_watched => {
                     is_watched = false;
                     warn!(task = %id, reason, "killing a suspended task");
@@ -539,6 +580,9 @@ impl Task {
         // `cluster exec` sets the rest, and changes to the folder.
         let is_confined = self.program.tenancy.is_some() && environment.contains_key(METRICS_FILE);
         environment.retain(|name, _| !is_confined || HARMLESS.contains(&name.as_str()));
+        if control.is_socket() && !input.is_empty() {
+            environment.insert(built_in::VARIABLE.into(), "1".into());
+        }
         let scratch = self.shared.scratch.to_string_lossy().into_owned();
         environment.insert(SCRATCH_VARIABLE.into(), scratch);
         let devices =

@@ -71,7 +71,8 @@ kinds! {
     mod feature_group: FeatureGroup;
     mod flow: Flow;
     mod notebook: Notebook, Lifecycle;
-    mod team: User, Project, Key, Bucket, Roles, Places;
+    mod backup: BackupSchedule;
+    mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;
 }
 
 /// The kind with this name.

@@ -12,6 +12,7 @@ mod entry;
 mod registry;
 pub mod shared;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{ModelId, ModelIdError, Name};
@@ -148,6 +149,9 @@ pub struct Import {
     pub source: Source,
     /// The folder in the store. It belongs to this version alone, so deleting another one cannot harm it.
     pub key: String,
+    /// The leader adds the [tokens](crate::hub_tokens) of the request that it has opened, by their digits.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hub_tokens: BTreeMap<String, api::Secret>,
 }
 
 /// The input of [`IMPORT_LOGGED`].
@@ -156,6 +160,7 @@ pub struct ImportLogged {
     /// The name of the model.
     pub name: Name,
     /// The address of its artifacts.
+    #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// See [`Import`].
     pub key: String,
@@ -369,7 +374,10 @@ impl Kind for Model {
     const HOOKS: &'static Hooks = &Hooks {
         shares_names_with_jobs: true,
         // Nothing else that a version names can change.
-        references: |it| if it.revision > 1 { &it.spec["source"] } else { &it.spec },
+        references: |it| match it.revision {
+            ..=1 => Cow::Borrowed(&it.spec),
+            _ => Cow::Owned(json!({ "source": it.spec["source"] })),
+        },
         applied: registry::note,
         check_unused,
         ..Hooks::NONE
@@ -501,7 +509,9 @@ impl Kind for Model {
             None => {
                 let uri = model.spec.about.uri.clone();
                 plan.tasks.push(match model.spec.source.clone() {
-                    Some(source) => IMPORT.task(name, &Import { source, key }),
+                    Some(source) => {
+                        IMPORT.task(name, &Import { hub_tokens: BTreeMap::new(), source, key })
+                    }
                     None => IMPORT_LOGGED
                         .task(name, &ImportLogged { name: model.name.clone(), uri, key }),
                 });

@@ -134,6 +134,7 @@ impl Kind for Optimization {
             return Err(Refusal::Invalid(text));
         }
         let group = spec.group.get_or_insert_with(|| found.name.clone());
+        *group = crate::names::claim_own(view.records(), KIND_MODEL, group);
         check_approval(&found, group, view)?;
         spec.model = found.id;
         Ok(())
@@ -253,7 +254,11 @@ fn files(
         };
     };
     let Some(result) = model::IMPORT.result(view, IMPORT_TASK) else {
-        let input = Import { source: source.clone(), key: import_key(record) };
+        let input = Import {
+            hub_tokens: Default::default(),
+            source: source.clone(),
+            key: import_key(record),
+        };
         plan.tasks.push(model::IMPORT.task(IMPORT_TASK, &input));
         return Ok(None);
     };

@@ -1,11 +1,13 @@
 //! The kinds that say who may do what: users, projects, keys, the owners of buckets, closed places, and whether roles are on.
 //! `rights.rs` reads them. They never leave Raft, so every coordinator can check a request at once.
 
+pub mod identity;
 mod key;
 pub mod places;
 mod project;
 pub(crate) mod removed;
 mod user;
+pub mod webhooks;
 
 use api::protocol::command::{Apply, Expected};
 use api::protocol::tenant::is_plain_bucket;
@@ -15,6 +17,7 @@ use api::spec::buckets::{is_outside_s3, object_path};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::identity::{Invitation, WorkerIdentity};
 pub(crate) use self::key::bind_keys;
 pub use self::key::{Key, KeySpec};
 pub use self::places::{Places, PlacesSpec};
@@ -29,7 +32,16 @@ use crate::records::Records;
 use crate::text::quoted;
 
 /// The kinds whose records belong to no project.
-pub const SHARED: [&str; 5] = [User::NAME, Key::NAME, Project::NAME, Roles::NAME, Places::NAME];
+pub const SHARED: [&str; 8] = [
+    "backup-schedule",
+    User::NAME,
+    Key::NAME,
+    Project::NAME,
+    Roles::NAME,
+    Places::NAME,
+    WorkerIdentity::NAME,
+    Invitation::NAME,
+];
 /// The bucket that a store in a folder has for all projects.
 pub(crate) const OWN_BUCKET: &str = "cohort";
 
@@ -170,6 +182,14 @@ impl Kind for Roles {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
         }
+        if !record.spec.are_on
+            && let Some(worker) = all::<WorkerIdentity>(view.records()).first()
+        {
+            return Err(Refusal::Conflict(format!(
+                "worker `{0}` has its own identity, which needs roles: first run `cluster revoke {0}`, and give it the token",
+                worker.id
+            )));
+        }
         let users = all::<User>(view.records());
         if record.spec.are_on && !users.iter().any(|user| user.spec.is_administrator) {
             return Err(Refusal::Conflict(
@@ -195,6 +215,11 @@ impl Kind for Roles {
 pub fn are_on(records: &Records) -> bool {
     records.get_live(Roles::NAME, Roles::ID).is_some()
         && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.are_on)
+}
+
+/// Whether a record of this kind can change [`is_strict`].
+pub(crate) fn sets_strictness(kind: &str) -> bool {
+    [Roles::NAME, Places::NAME].contains(&kind)
 }
 
 /// Whether roles were turned on with `--strict`.

@@ -117,12 +117,9 @@ impl Leader {
             rights::check_name(records, origin.project(), name)?;
         }
         let (kind, record) = self.admitted(records, origin, apply)?;
-        rights::check_references(
-            records,
-            origin.project(),
-            kind.name(),
-            (hooks.references)(&record),
-        )?;
+        let (project, caller) = (origin.project(), origin.rights.as_ref());
+        let addresses = || kind.addresses(&(hooks.references)(&record));
+        rights::check_references(records, project, caller, kind.name(), &addresses)?;
         if record.revision == 1 {
             self.check_room(records, kind.name())?;
             if hooks.needs_budget {
@@ -260,6 +257,7 @@ impl Leader {
             owner: record.owner.clone(),
             project: record.project.clone(),
             tags: record.tags.clone(),
+            rights: None,
             parent: Some(Reference { kind: key.kind.clone(), id: key.id.clone() }),
         };
         // With faults of its own: if the archive cannot be read, only this record waits.
@@ -286,7 +284,7 @@ impl Leader {
             let (status, mut plan) = kind.reconcile(&record, view).map_err(|e| e.to_string())?;
             for task in &mut plan.tasks {
                 if view.tasks().all(|started| started != task.name) {
-                    rights::confine(&asked, origin.project(), task);
+                    rights::confine(&asked, origin.project(), kind.name(), task);
                 }
             }
             view.fault.take().map_or(Ok(()), |fault| Err(fault.to_string()))?;
@@ -343,7 +341,11 @@ impl Leader {
                 self.close_account(draft, &key.id);
             }
             if plan.folder.is_some() || plan.owns_folders {
-                draft.effect(Effect::Delete { workload: record.name, model: plan.folder });
+                draft.effect(Effect::Delete {
+                    owner: key.clone(),
+                    workload: record.name,
+                    model: plan.folder,
+                });
             }
             return draft.delete(key);
         }
@@ -384,11 +386,11 @@ impl Leader {
                     serde_json::to_vec(&spec)
                 }
                 Action::Apply(apply) => {
-                    rights::check_step(records, &apply)?;
+                    rights::check_step(&records.of_project(origin.project()), &apply)?;
                     serde_json::to_vec(&self.admit_within_limits(records, origin, apply)?.1)
                 }
                 Action::ApplyUnowned(apply) => {
-                    rights::check_step(records, &apply)?;
+                    rights::check_step(&records.of_project(origin.project()), &apply)?;
                     serde_json::to_vec(
                         &self.admit_within_limits(records, &origin.unowned(), apply)?.1,
                     )

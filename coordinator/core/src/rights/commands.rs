@@ -49,6 +49,7 @@ impl Rights {
             | Command::Query(_)
             | Command::Flight { .. }
             | Command::Workers
+            | Command::AllWorkers
             | Command::Queue
             | Command::Cost { .. }
             | Command::Whoami => whole(Action::Enter),
@@ -64,6 +65,9 @@ impl Rights {
             Command::Apply(apply) => self.apply(records, apply),
             Command::Tag { kind, name, .. } | Command::Stop { kind, name } => {
                 self.change(records, |records| names::find(records, kind, name))
+            }
+            Command::Delete { kind, .. } if kind == team::WorkerIdentity::NAME => {
+                whole(Action::Administer)
             }
             Command::Delete { kind, name, .. } => {
                 let project = self.change(records, |records| names::find(records, kind, name))?;

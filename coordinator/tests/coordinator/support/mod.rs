@@ -111,7 +111,7 @@ impl Group {
         config.coordinator.node = NodeId(node);
         CoordinatorOptions {
             config,
-            token: Secret::new(TOKEN),
+            keys: store::SigningKeys::of_token(Secret::new(TOKEN)),
             validate: Arc::new(|spec: &JobSpec| match spec.algorithm.as_str() {
                 "transformer" => Ok(()),
                 other => Err(format!("unknown algorithm `{other}`")),
@@ -185,7 +185,9 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
         takes_offloads: false,
         holds_points: false,
+        takes_secrets: true,
         has_rank_sockets: true,
+        isolation: api::protocol::tenant::Isolation { can_confine: true, ..Default::default() },
         saving: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(TOKEN),

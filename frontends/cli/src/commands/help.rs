@@ -87,19 +87,25 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Work as a team",
         everyday: &[],
-        others: "user project key roles audit",
+        others: "user project team key roles audit",
         example: "project add vision",
     },
     Group {
         title: "Set up hosts",
         everyday: &[],
-        others: "launch invite join certs coordinator worker capacity packages",
+        others: "launch invite join revoke certs coordinator worker capacity packages",
         example: "join invitation.txt",
     },
     Group {
         title: "Operate a cluster",
         everyday: &[("doctor", "Find problems and what to do")],
-        others: "status workers drain undrain backup restore renew-key check bench chaos",
+        others: "status workers drain undrain renew-key token signing-key check bench chaos",
+        example: "drain w1",
+    },
+    Group {
+        title: "Back up",
+        everyday: &[],
+        others: "backup backup-schedule restore",
         example: "backup backups/monday",
     },
 ];

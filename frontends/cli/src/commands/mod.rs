@@ -4,7 +4,7 @@ mod adapt;
 mod alarm;
 mod algorithms;
 mod audit;
-mod backup;
+pub mod backup;
 pub mod bench;
 mod capacity;
 mod certs;
@@ -29,6 +29,7 @@ mod flight;
 mod flow;
 mod get;
 mod help;
+mod identities;
 pub mod import;
 mod job_file;
 mod jobs;
@@ -53,6 +54,7 @@ mod pipeline;
 mod plan;
 mod queue;
 mod registry;
+mod renewal;
 mod rerun;
 mod results;
 mod roles;
@@ -230,7 +232,7 @@ pub enum Command {
     /// Show what the rules for old runs and models would delete or move. With flags, it tries other rules. It changes nothing.
     Cleanup(args::CleanupFlags),
     /// List workers.
-    Workers,
+    Workers(workers::Workers),
     /// Move tasks off a worker and schedule no new ones on it. A job for which no other worker has
     /// room saves a checkpoint and waits.
     Drain(args::Drain),
@@ -304,6 +306,12 @@ pub enum Command {
     Audit(audit::Audit),
     /// Make the last key in the key file the one with which the store encrypts, while the cluster runs.
     RenewKey,
+    /// Replace the cluster's token while it runs.
+    #[command(subcommand)]
+    Token(renewal::TokenCommand),
+    /// Replace the key from which the keys of users and the credentials of jobs follow.
+    #[command(subcommand)]
+    SigningKey(renewal::SigningKeyCommand),
     /// Show the coordinators and which one is the leader.
     Status,
     /// Print the variables with which MLflow, boto3, the aws command and the SageMaker SDK use this cluster, for
@@ -321,6 +329,9 @@ pub enum Command {
     /// Add projects, and give them buckets, folders and limits.
     #[command(subcommand)]
     Project(team::project::ProjectCommand),
+    /// Keep users, projects and quotas in a file.
+    #[command(subcommand)]
+    Team(team::file::TeamCommand),
     /// Create and revoke the keys of users and programs.
     #[command(subcommand)]
     Key(team::key::KeyCommand),
@@ -331,6 +342,8 @@ pub enum Command {
     Certs(args::Certs),
     /// Print an invitation with which other hosts can join the cluster.
     Invite(args::Invite),
+    /// Revoke the certificate and the key of a worker. Its session ends at once, and its tasks start again elsewhere.
+    Revoke(args::WorkerName),
     /// Join a cluster with an invitation, and run a worker.
     Join(args::Join),
     /// Start a cluster with Slurm, ssh or Kubernetes.
@@ -339,6 +352,9 @@ pub enum Command {
     Capacity(Box<capacity::Capacity>),
     /// Copy the records and the store of a cluster to a folder, also while it runs.
     Backup(backup::Backup),
+    /// Have the cluster make encrypted, incremental backups at regular times.
+    #[command(subcommand)]
+    BackupSchedule(backup::schedule::Schedule),
     /// Make a new cluster from a backup, or check a backup.
     Restore(backup::restore::Restore),
     /// Run one coordinator, with --config; or list, add, remove or replace the coordinators of a running cluster.
@@ -450,10 +466,12 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Cost(args) => spending::cost(global, args).await,
         Command::Cleanup(args) => spending::cleanup(global, &args).await,
         Command::Capacity(args) => capacity::run(global, &args).await,
-        Command::Workers => workers::list(global).await,
+        Command::Workers(args) => workers::list(global, args).await,
         Command::Drain(args) => workers::drain(global, &args).await,
         Command::Undrain(args) => workers::undrain(global, &args).await,
         Command::Audit(args) => audit::audit(global, args).await,
+        Command::Token(command) => renewal::token(global, command).await,
+        Command::SigningKey(command) => renewal::signing_key(global, command).await,
         Command::RenewKey => audit::renew_key(global).await,
         Command::Status => jobs::status(global).await,
         Command::Checkpoints(args) => checkpoints::list(global, &args.name).await,
@@ -490,14 +508,18 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Whoami => login::whoami(global).await,
         Command::User(command) => team::user::execute(global, command).await,
         Command::Project(command) => team::project::execute(global, command).await,
+        Command::Team(command) => team::file::execute(global, command).await,
         Command::Key(command) => team::key::execute(global, command).await,
         Command::Roles(command) => team::roles(global, command).await,
+        Command::Certs(args) if !args.workers.is_empty() => identities::issue(global, &args).await,
+        Command::Revoke(args) => identities::revoke(global, &args).await,
         Command::Certs(args) => certs::create(global, &args),
         Command::Env(args) => env::env(global, &args).await,
-        Command::Invite(args) => join::invite(global, &args),
+        Command::Invite(args) => join::invite(global, &args).await,
         Command::Join(args) => join::join(global, &args).await,
         Command::Launch(args) => launch::launch(global, &args),
         Command::Backup(args) => backup::backup(global, &args).await,
+        Command::BackupSchedule(command) => backup::schedule::execute(global, command).await,
         Command::Restore(args) => backup::restore::restore(global, &args).await,
         Command::Coordinator(args) => match args.command {
             Some(command) => members::execute(global, command).await,

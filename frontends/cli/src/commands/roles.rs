@@ -63,15 +63,15 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
         config.coordinator.node = NodeId(node);
         config.validate()?;
     }
-    let token = read_token(&config.cluster.token_file)?;
+    let keys = store::SigningKeys::of_token(read_token(&config.cluster.token_file)?);
     make_private_folder(&config.cluster.dir)?;
     probe_store(&config).await?;
     let shutdown = stop_on_signal()?;
-    let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &token)?;
+    let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &keys)?;
     let validate = Arc::new(validate_job);
     let options = CoordinatorOptions {
         config,
-        token,
+        keys,
         validate,
         listener: None,
         is_active: true,
@@ -85,6 +85,7 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
 pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     let mut config = required_config(global, "worker")?;
     args.prices.apply(&mut config.worker);
+    config.worker.project = global.project.clone().or(config.worker.project.take());
     config.validate()?;
     config.worker.labels.extend(args.label.iter().cloned());
     api::queue::check_labels(&config.worker.labels).map_err(CliError::usage)?;
@@ -97,8 +98,15 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         config.validate()?;
     }
     probe_data_plane(&config)?;
-    check_store_key(&config).await?;
-    let name = worker_name(args.name.as_deref(), &config.worker.name)?;
+    let token = read_token(&config.cluster.token_file);
+    // A worker with short-lived keys gets them only when it runs.
+    if !token.as_ref().is_ok_and(|token| worker::has_issued_keys(token, &config.store.s3)) {
+        check_store_key(&config).await?;
+    }
+    let token = token?;
+    let own = store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
+    let configured = own.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
+    let name = worker_name(args.name.as_deref(), &configured)?;
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
     let slots = args.slots.unwrap_or(config.worker.slots);
     let options = WorkerOptions {
@@ -106,7 +114,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         slots: if slots == 0 { cores } else { slots },
         endpoint_slots: 0,
         coordinators,
-        token: read_token(&config.cluster.token_file)?,
+        token,
         program: own_program()?,
         config_file: global.config.clone(),
         dir: config.cluster.dir.join(format!("worker-{name}")),
@@ -120,7 +128,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
 
 /// The name from the command line, from cluster.toml or from the host. In the host's name, invalid
 /// characters are replaced by `-`.
-fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
+pub(super) fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
     if let Some(name) = given.or(Some(configured)).filter(|name| !name.is_empty()) {
         return Ok(name.parse()?);
     }

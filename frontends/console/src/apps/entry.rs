@@ -36,7 +36,7 @@ pub(crate) async fn hand_over(
         return Ok(Page::new(name.as_str(), body).into_response());
     }
     let link = store::app_link(
-        &visit.options.token,
+        &visit.options.keys.token(),
         name.as_str(),
         visit.pass.caller(),
         now_ms() + HAND_OVER_MS,
@@ -66,7 +66,8 @@ fn redirect(options: &ConsoleOptions, request: &Request, path: &str) -> Result<R
                 host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |it| it.0);
             format!("{scheme}://{name}:{port}")
         }
-        url => url.to_owned(),
+        // The port leads on to the app's own host.
+        url => url.replace('*', "open"),
     };
     Ok(Redirect::to(&format!("{origin}{path}")).into_response())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::config::{ClusterConfig, StoreSection};
 use api::protocol::data_plane::DataPlane;
 use api::protocol::events::ModelFact;
-use api::protocol::session::ServeAssignment;
+use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::HostResources;
 use api::{Generation, Name, Rank, Secret, TaskId};
 use serde_json::{Value, json};
@@ -75,9 +75,12 @@ impl Standalone {
             gpus: has_gpu.into(),
             per_host: 1,
             share: None,
+            queue: None,
             serving: Default::default(),
         };
-        let Some(mut programs) = replica::programs(&task, &serve, None, &shared) else {
+        let Some(mut programs) =
+            replica::programs(&task, &serve, None, &TaskSecrets::default(), &shared)
+        else {
             return Ok(Value::Null);
         };
         let all = match &mut programs.exec {
@@ -122,13 +125,13 @@ async fn surroundings(
         first_use: FirstUse::new(program.clone(), HostResources::default()),
         program,
         control_groups: ControlGroups::open("standalone"),
+        fences: Default::default(),
         stop_timeout: Duration::ZERO,
         stopped_timeout: Duration::ZERO,
         scratch: dir.join("scratch"),
         data: DataPlane::of(&config),
         store: StoreSection::default(),
         serve: config.serve,
-        token: Secret::new(""),
         access: Default::default(),
         tracking_url: String::new(),
         tracking_secret: Secret::new(""),

@@ -65,6 +65,7 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
         program: PathBuf::new(),
         resources: HostResources { gpus: GpuList::Count(2).gpus(), ..HostResources::default() },
         control_groups,
+        fences: Default::default(),
         stop_timeout: Duration::from_secs(60),
         stopped_timeout: Duration::ZERO,
         scratch: PathBuf::new(),
@@ -72,7 +73,6 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
         archive: Archive::start(store.clone(), opened.logs(), spooler.grown.clone()),
         store: config.store,
         serve: config.serve,
-        token: Secret::new("token"),
         warm: Arc::default(),
         spawner: Spawner::start().expect("starts"),
         ledger: Arc::new(Ledger::new()),
@@ -133,7 +133,7 @@ async fn end_of(
     if let Some(order) = order {
         handle.deliver(order);
     }
-    task.live(&mut None).await.expect("it starts")
+    task.live(&mut None, &mut None).await.expect("it starts")
 }
 
 #[tokio::test]

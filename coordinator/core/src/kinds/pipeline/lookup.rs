@@ -112,6 +112,9 @@ impl<'a> Engine<'a> {
         let meant = |(key, name): (&str, &Value)| {
             let unknown = |_| format!("its {key} is not known before it begins");
             let name = text(&scope.resolve(name).map_err(unknown)?).to_lowercase();
+            let own =
+                |name: api::Name| crate::names::claim_own(self.view.records(), KIND_MODEL, &name);
+            let name = name.parse().map(own).map_or(name.clone(), String::from);
             let versions: Vec<RecordOf<Model>> = self.view.list(KIND_MODEL, &format!("{name}:"));
             if key == NAMES[0] {
                 // A model with a source gets a new version when its data have changed.
@@ -192,7 +195,6 @@ impl<'a> Engine<'a> {
             outputs: definition.outputs.clone(),
             is_fresh: self.spec.is_fresh,
             now_ms: self.view.now.0,
-            tenant: None,
         };
         self.tasks.borrow_mut().push(LOOK_UP.task(name, &lookup));
     }

@@ -7,6 +7,7 @@ use api::ExitClass;
 use api::diagnosis::host::{Certificate, Disk, EXPIRY_DAYS, HostFacts};
 use api::records::{WorkerState, WorkerView};
 use api::shown::{bytes, span};
+use coordinator_core::Millis;
 use serde::Serialize;
 
 use self::State::{Failed, Passed, Skipped, Warning};
@@ -38,6 +39,7 @@ pub(super) enum Check {
     Python,
     Workers,
     Buckets,
+    Backups,
 }
 
 /// How a check has ended.
@@ -104,7 +106,10 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     report.clocks(facts, &answering);
     if let Some(team) = &facts.team {
         report.workers(team, &answering);
+        report.tokens(team, &answering);
         report.buckets(team, &answering);
+        report.kernels(team, &answering);
+        report.backups(team);
     }
     let mut all = report.0;
     all.sort_by_key(|one| one.check);
@@ -341,6 +346,10 @@ impl Report {
             let found =
                 answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
             let unhealthy = format!("it gets no work: {reason}");
+            let isolation =
+                found.map(|it| &it.isolation).filter(|it| team.are_roles_on && !it.serves_all());
+            let limit = isolation.map(|it| format!("it {}", it.limit())).unwrap_or_default();
+            let is_dedicated = isolation.is_some_and(|it| it.project.is_some());
             let (state, detail, advice) = match (state, found) {
                 (WorkerState::Away, _) => (
                     Warning,
@@ -357,14 +366,76 @@ impl Report {
                     "it has not reported on its host",
                     "try again, as it may be busy; else upgrade it and the coordinators, or run `cluster doctor --host-only` there",
                 ),
+                (_, Some(host)) if team.are_roles_strict && is_dedicated && !host.is_root => (
+                    Warning,
+                    "it serves one project and is not root, so the jobs of that project can read its keys and those of the store",
+                    "run the worker as root, or give it an identity instead of the token, and no more of the store than that project may have",
+                ),
+                _ if team.are_roles_strict && is_dedicated => (Passed, limit.as_str(), ""),
                 (_, Some(host)) if team.are_roles_on && !host.is_root => (
                     Failed,
                     "it is not root, so every job there can read the cluster's token and the files of other projects",
                     "run the worker as root, which gives each project a user of its own",
                 ),
+                _ if isolation.is_some() && !is_dedicated => (
+                    if team.are_roles_strict { Failed } else { Warning },
+                    limit.as_str(),
+                    "with `--strict` it gets no work; see docs/reference/confinement.md",
+                ),
                 _ => (Passed, "connected", ""),
             };
             self.add(Check::Workers, state, &shown, detail, advice);
+        }
+    }
+
+    /// On one machine, the workers are next to the coordinator's token anyway.
+    fn tokens(&mut self, team: &Team, answering: &[&Contact]) {
+        if !team.are_roles_on || !answering.iter().any(|it| it.is_public) {
+            return;
+        }
+        for worker in team.workers.iter().filter(|it| it.attached && !it.has_identity) {
+            let detail =
+                "it has the cluster's token, so its host can do everything, and cannot be revoked";
+            let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
+            self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
+        }
+    }
+
+    fn kernels(&mut self, team: &Team, answering: &[&Contact]) {
+        let lacks = |it: &&&Contact| it.hosts.iter().any(|host| host.lacks_landlock);
+        for contact in answering.iter().filter(lacks).filter(|_| team.are_roles_on) {
+            let detail = "its kernel has no Landlock, so the leader's tasks follow a link that appears while they run";
+            let advice = "use Linux 5.13 or later with `landlock` in `lsm=`, or let only people whom you trust with this host write to the folders of projects";
+            self.add(
+                Check::Secrets,
+                Warning,
+                &format!("coordinator {}", contact.node),
+                detail,
+                advice,
+            );
+        }
+    }
+
+    fn backups(&mut self, team: &Team) {
+        for (name, is_stopped, status) in &team.backups {
+            let newest = status.newest().map_or("it has no backup yet".to_owned(), |it| {
+                let age = span(Duration::from_millis(team.now_ms.saturating_sub(it.created_ms)));
+                format!("its newest backup is {age} old")
+            });
+            let again = format!("`cluster backup-schedule run {name}`");
+            let (state, detail, advice) = match &status.failure {
+                _ if *is_stopped => (Warning, "is stopped".into(), format!("{again} continues it")),
+                Some(why) => {
+                    (Failed, format!("has failed: {why}"), format!("correct this, then {again}"))
+                }
+                None if status.is_overdue(Millis(team.now_ms)) => (
+                    Warning,
+                    "still makes a backup, although it is time for the next".into(),
+                    "see whether its place answers, or choose fewer times".into(),
+                ),
+                None => (Passed, "runs".into(), String::new()),
+            };
+            self.add(Check::Backups, state, "", &format!("`{name}` {detail}; {newest}"), &advice);
         }
     }
 
@@ -392,7 +463,8 @@ impl Report {
                     "members of the project `default` can use every bucket that no project has claimed; {found}"
                 ),
                 "claim those in use with `cluster project set NAME --bucket BUCKET`, close backups of earlier releases with \
-                 `cluster roles close ADDRESS`, then run `cluster roles on --strict`",
+                 `cluster roles close ADDRESS`, then run `cluster roles on --strict`, which also keeps jobs from the \
+                 host's loopback and metadata service, and limits their disk and processes",
             ),
             (false, _) if team.users > 0 => (
                 Warning,

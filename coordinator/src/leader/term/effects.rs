@@ -1,0 +1,186 @@
+//! Carries out the effects of decisions that are committed.
+
+use std::sync::Arc;
+
+use api::diagnosis::stacks::StackDump;
+use api::ids::Step;
+use api::protocol::events::{CheckpointFact, JobEvent};
+use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
+use api::records::Workload;
+use api::{Generation, Name, Spec};
+use coordinator_core::flight::{evidence, suspect};
+use coordinator_core::{Effect, Input, SessionId};
+use tonic::Status;
+use tracing::{debug, info};
+
+use super::{Term, TermEnded};
+use crate::flight::WantedStacks;
+use crate::leader::adopt::find_unrecorded;
+use crate::leader::hub_tokens;
+use crate::rpc::identity;
+
+/// Whether it starts a replica that must be told the folder of its queue, which needs a name first.
+pub(super) fn starts_queue(effect: &Effect) -> bool {
+    let Effect::Send { message: CoordinatorMessage::Start { assignment, .. }, .. } = effect else {
+        return false;
+    };
+    matches!(&**assignment, Assignment::Serve(serve) if serve.serving.asynchronous.is_some())
+}
+
+impl Term {
+    /// `version`: that of the records that were written with the effect.
+    pub(super) fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
+        match effect {
+            Effect::Send { session, message } => self.send(session, message)?,
+            Effect::CloseSession { session, reason } => {
+                if let Some(handle) = self.sessions.remove(&session) {
+                    info!(session = session.0, reason, "closing a worker session");
+                    handle.close(Status::aborted(reason));
+                }
+            }
+            Effect::Publish { job, event } => {
+                // Every command gets a secret, because its processes may turn out to be ranks.
+                if let JobEvent::Status(status) = &event
+                    && !status.phase.is_active()
+                {
+                    self.secrets.forget(&job, status.generation);
+                }
+                let version = matches!(event, JobEvent::Status(_)).then_some(version);
+                self.leadership.feeds.publish(&job, event, version);
+            }
+            Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
+            Effect::Diagnose { job, generation } => self.diagnose(job, generation),
+            Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
+            Effect::Delete { owner, workload, model } => {
+                self.options.gc.delete(owner, workload, model)
+            }
+            Effect::StartTask { ticket, owner, mut task } => {
+                hub_tokens::open_for(self.options.raft.keys(), &self.records, &owner, &mut task);
+                self.tasks.start(self.leadership.clone(), ticket, owner, task);
+            }
+            Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, place, &self.sessions),
+            Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
+            Effect::ForgetSecret { job, generation } => self.secrets.forget(&job, generation),
+        }
+        Ok(())
+    }
+
+    pub(super) fn send(
+        &mut self,
+        session: SessionId,
+        mut message: CoordinatorMessage,
+    ) -> Result<(), TermEnded> {
+        if let CoordinatorMessage::Start { task, tenant, assignment, .. } = &mut message {
+            let url = || self.options.http.get();
+            *tenant =
+                coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
+            if let (Assignment::Serve(serve), Some(_)) = (assignment.as_mut(), tenant.as_ref())
+                && serve.serving.asynchronous.is_some()
+            {
+                serve.queue = crate::queues::folder_of(self.options.raft.clone(), &task.workload);
+            }
+        }
+        if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
+            coordinator_core::hub_tokens::add_secrets(assignment);
+            let generation = assignment.generation();
+            let mut secret = || self.secrets.of(&task.workload, generation);
+            match assignment.as_mut() {
+                Assignment::Train(train) => train.secret = secret()?,
+                Assignment::Command(command) => command.secret = Some(secret()?),
+                Assignment::Serve(_) => {}
+            }
+        }
+        if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
+            &mut message
+        {
+            regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
+        }
+        let Some(handle) = self.sessions.get(&session) else {
+            debug!(session = session.0, "dropped an order for a closed session");
+            return Ok(());
+        };
+        if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message {
+            // Its session is about to be closed.
+            let Ok(worker) = identity::label(handle.claim.as_ref(), &self.records) else {
+                return Ok(());
+            };
+            let find = |kind| self.records.get_live(kind, task.workload.as_str());
+            let found = Spec::KINDS.into_iter().find_map(find);
+            let found =
+                found.and_then(|it| serde_json::from_slice::<Workload<Spec>>(&it.json).ok());
+            let (keys, created_ms) =
+                (self.options.raft.keys(), found.map_or(0, |it| it.status.submitted_ms));
+            if let Some(tenant) = tenant.as_mut().filter(|_| self.options.issues_keys) {
+                tenant.grant = crate::http::store_keys::grant(keys, task, assignment);
+            }
+            let project = tenant.as_ref().map(|it| it.project.as_str());
+            let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);
+            *secrets = Some(Box::new(made));
+            handle.claim.iter().for_each(|claim| claim.give(&task.workload));
+        }
+        handle.send(message);
+        Ok(())
+    }
+
+    /// Ends the sessions of workers whose identity no longer holds. Their tasks are lost when their leases end.
+    pub(super) fn close_revoked(&mut self) {
+        let records = &self.records;
+        self.sessions.retain(|_, handle| {
+            let checked = identity::label(handle.claim.as_ref(), records);
+            checked.map_err(|status| handle.close(status)).is_ok()
+        });
+    }
+
+    /// Compares the flight logs of a gang that hangs. The result comes back as an input.
+    fn diagnose(&self, job: Name, generation: Generation) {
+        let records = self.options.raft.records();
+        let read = |kind| records.read::<Workload<Spec>>(kind, job.as_str()).ok().flatten();
+        let Some((_, record)) = Spec::KINDS.into_iter().find_map(read) else {
+            return;
+        };
+        let (flight_logs, leadership) =
+            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
+        tokio::spawn(async move {
+            let (suspect, mut text) =
+                match flight_logs.report(&leadership, &record, None, WantedStacks::None).await {
+                    Ok(report) => {
+                        let suspect = suspect(&report.findings);
+                        let text = evidence(&report.findings, suspect).map(ToString::to_string);
+                        let text = text.unwrap_or_else(|| "the flight logs show no reason".into());
+                        (suspect, text)
+                    }
+                    Err(status) => (None, format!("no flight logs: {}", status.message())),
+                };
+            // The rank is killed after this.
+            let dumps = match suspect {
+                None => Ok(Vec::new()),
+                only => flight_logs.ask_stacks(&leadership, &job, generation, only, true).await,
+            };
+            let dumps = dumps.unwrap_or_default();
+            if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
+                text = format!("{text}; its {innermost}");
+            }
+            // If the term has ended, the next leader compares them again.
+            leadership.tell(Input::Diagnosed { job, generation, suspect, text }).await;
+        });
+    }
+
+    fn adopt(&self, job: Name, generation: Generation, after: Option<Step>) {
+        let (flight_logs, leadership) =
+            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
+        tokio::spawn(async move {
+            let found = find_unrecorded(&flight_logs.store, &job, generation, after).await;
+            let facts = found.unwrap_or_else(|error| {
+                let text = format!(
+                    "the store cannot be searched for newer checkpoints ({error}): training continues \
+                     from the last recorded one"
+                );
+                let note = JobEvent::Note { generation, rank: None, text, is_warning: false };
+                leadership.feeds.publish(&job, note, None);
+                Vec::<CheckpointFact>::new()
+            });
+            // If the term has ended, the next leader searches again.
+            leadership.tell(Input::Adopted { job, generation, facts }).await;
+        });
+    }
+}
