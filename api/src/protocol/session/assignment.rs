@@ -121,8 +121,8 @@ pub struct TrainAssignment {
     pub secret: Secret,
     /// Running time since the job was submitted or resumed; it counts for `stop.max_time`.
     pub elapsed: Span,
-    /// Whether it is a spare: it reads the data, builds the model, reports [`RankReport::Ready`] and
-    /// waits for a [`RankOrder::Regroup`]. `rank` and `world_size` have no meaning for a spare.
+    /// Whether it is a spare: it reads the data, builds the model, reports that it is ready, and
+    /// waits for a [`Regroup`]. `rank` and `world_size` have no meaning for a spare.
     #[serde(default)]
     pub spare: bool,
     /// What the worker looks for in its points. It is not in `spec`, which earlier releases would refuse.
