@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""What confinement costs: a cluster with `roles on --strict` beside one without roles, in turns.
+"""What confinement costs: a cluster with `roles on --strict` beside one without roles, in turns. An endpoint is also
+measured beside a cluster with plain roles, which checks the same key but does not confine the replica.
 
 Measures the start of a program and of a built-in rank, the steps of the language model of `train.py`, the all-reduce of its
 gradients between two ranks, and the requests per second of an endpoint. Needs root and wrk.
@@ -47,8 +48,8 @@ WARM_UP_STEPS = 3
 class Cluster:
     """Each measurement gives milliseconds."""
 
-    def __init__(self, program: str, folder: pathlib.Path, is_strict: bool) -> None:
-        self.words = [program, "--json", "--dir", str(folder / f"strict-{is_strict}")]
+    def __init__(self, program: str, folder: pathlib.Path, roles: str) -> None:
+        self.words = [program, "--json", "--dir", str(folder / roles.replace(" ", ""))]
         self.data = folder / "data"
         self.endpoint: list[str] = []
 
@@ -72,26 +73,29 @@ class Cluster:
         steps = [it for it in events if it.get("event") == "step" and it["step"] > WARM_UP_STEPS]
         return 1000 * float(statistics.median(it["time"][part] for it in steps))
 
+    def all_reduce(self) -> float:
+        return self.steps("communication_total", EXCHANGES)
+
     def requests(self) -> float:
         load = argparse.Namespace(connections=32, seconds=1)
         return 1e6 / rights.measure(self.endpoint, self.data, load)
 
 
 @contextlib.contextmanager
-def started(program: str, folder: pathlib.Path, is_strict: bool) -> Iterator[Cluster]:
-    cluster = Cluster(program, folder, is_strict)
+def started(program: str, folder: pathlib.Path, roles: str) -> Iterator[Cluster]:
+    cluster = Cluster(program, folder, roles)
     words = [*cluster.words, "up", "--port", "0", "--slots", "3"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as up:
         try:
             if not up.stdout or not up.stdout.readline():
                 sys.exit("the cluster has not started")
-            if is_strict:
+            if roles != "off":
                 cluster.ask("user add ada --administrator")
                 cluster.ask("user add ann --role default=member")
                 key = cluster.ask("key create --user ann")[-1]["key"]
                 cluster.endpoint += ["-H", f"Authorization: Bearer {key}"]
                 cluster.ask(f"project set default --folder {cluster.data}")
-                cluster.ask("roles on --strict")
+                cluster.ask(f"roles {roles}")
             cluster.rank()
             cluster.endpoint.append(cluster.ask("deploy line")[-1]["url"])
             yield cluster
@@ -99,12 +103,14 @@ def started(program: str, folder: pathlib.Path, is_strict: bool) -> Iterator[Clu
             up.terminate()
 
 
-CASES: dict[str, tuple[str, int, Callable[[Cluster], float]]] = {
-    "program": ("`cluster run true`", 30, Cluster.program),
-    "rank": ("start of a built-in rank", 30, Cluster.rank),
-    "train": ("a step of training", 6, lambda it: it.steps("total", "")),
-    "all-reduce": ("its all-reduce", 10, lambda it: it.steps("communication_total", EXCHANGES)),
-    "endpoint": ("1,000 requests", 20, Cluster.requests),
+# The title, the roles of the other cluster, the rounds and the measurement.
+CASES: dict[str, tuple[str, str, int, Callable[[Cluster], float]]] = {
+    "program": ("`cluster run true`", "off", 30, Cluster.program),
+    "rank": ("start of a built-in rank", "off", 30, Cluster.rank),
+    "train": ("a step of training", "off", 12, lambda it: it.steps("total", "")),
+    "all-reduce": ("its all-reduce", "off", 12, Cluster.all_reduce),
+    "endpoint": ("1,000 requests", "on", 40, Cluster.requests),
+    "key": ("the same", "off", 40, Cluster.requests),
 }
 
 
@@ -112,7 +118,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=pathlib.Path, help="the path of the program")
     parser.add_argument("--only", nargs="+", choices=list(CASES), default=list(CASES))
-    parser.add_argument("--rounds", type=int, help="[default: 6 to 30, by the case]")
+    parser.add_argument("--rounds", type=int, help="[default: 12 to 40, by the case]")
     given = parser.parse_args()
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -127,10 +133,12 @@ def main() -> None:
         for name, text in files.items():
             (folder / "data" / name).write_text(text)
         program = str(given.cluster.resolve())
-        clusters = [stack.enter_context(started(program, folder, it)) for it in (False, True)]
-        print("| | without roles, ms | strict, ms | difference, ms (standard error) | % |")
-        print("|---|---|---|---|---|")
-        for title, rounds, measure in (CASES[name] for name in given.only):
+        kinds = ("off", "on", "on --strict")
+        running = {it: stack.enter_context(started(program, folder, it)) for it in kinds}
+        print("| | beside roles | there, ms | strict, ms | difference, ms (standard error) | % |")
+        print("|---|---|---|---|---|---|")
+        for title, other, rounds, measure in (CASES[name] for name in given.only):
+            clusters = [running[other], running["on --strict"]]
             times: list[list[float]] = [[], []]
             for number in range((given.rounds or rounds) + 1):
                 # Whoever comes second could gain or lose by that.
@@ -142,7 +150,7 @@ def main() -> None:
             base, cost = statistics.median(free), statistics.median(costs)
             error = statistics.pstdev(costs) / len(costs) ** 0.5
             print(
-                f"| {title} | {base:.2f} | {statistics.median(confined):.2f} "
+                f"| {title} | {other} | {base:.2f} | {statistics.median(confined):.2f} "
                 f"| {cost:+.2f} ({error:.2f}) | {100 * cost / base:+.1f} |",
                 flush=True,
             )

@@ -13,7 +13,7 @@ use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
 use coordinator_core::kinds::team::{self, Key};
 use coordinator_core::rights::{Rights, project_of, project_of_address, project_of_workload};
-use coordinator_core::{Millis, Records};
+use coordinator_core::{Millis, Records, full_name};
 use store::SigningKeys;
 use tokio::time::sleep;
 
@@ -54,6 +54,18 @@ pub(crate) struct Granted {
 struct Known {
     applied: u64,
     callers: HashMap<Caller, Arc<Granted>>,
+    /// For each kind, names that only one project has.
+    unshared: HashMap<&'static str, HashSet<String>>,
+}
+
+impl Known {
+    /// Forgets what was found in other records.
+    fn of(&mut self, records: &Records) -> &mut Self {
+        if self.applied != records.applied() || self.callers.len() >= CALLERS_MAX {
+            *self = Self { applied: records.applied(), ..Self::default() };
+        }
+        self
+    }
 }
 
 struct Shared {
@@ -146,6 +158,25 @@ impl Gate {
         self.0.source.records()
     }
 
+    /// Whether several projects may have a live record of this name. To look for each request would cost 4 % of them.
+    pub fn is_shared(&self, kind: &'static str, name: &str) -> bool {
+        let applied = self.0.source.applied();
+        let is_known = |known: &Known| {
+            known.applied == applied && known.unshared.get(kind).is_some_and(|it| it.contains(name))
+        };
+        if is_known(&lock(&self.0.known)) {
+            return false;
+        }
+        let records = self.records();
+        let is_shared = records.live(kind, &format!("{name}{}", full_name::MARK)).next().is_some();
+        // Anybody can make up names.
+        if !is_shared && records.get_live(kind, name).is_some() {
+            let mut known = lock(&self.0.known);
+            known.of(&records).unshared.entry(kind).or_default().insert(name.to_owned());
+        }
+        is_shared
+    }
+
     /// Refuses a request whose credentials are missing or wrong. `what`: its action, for the audit log.
     pub fn refuse(&self, caller: &Caller, what: &str, message: &str) -> Refused {
         let refused = Refused { status: StatusCode::UNAUTHORIZED, message: message.to_owned() };
@@ -218,11 +249,7 @@ impl Gate {
         let records = self.records();
         let rights = Rights::of(&records, caller, Millis(now))?;
         let granted = Arc::new(Granted { rights, endpoints: Mutex::default() });
-        let mut known = lock(&self.0.known);
-        if known.applied != records.applied() || known.callers.len() >= CALLERS_MAX {
-            *known = Known { applied: records.applied(), callers: HashMap::new() };
-        }
-        known.callers.insert(caller.clone(), Arc::clone(&granted));
+        lock(&self.0.known).of(&records).callers.insert(caller.clone(), Arc::clone(&granted));
         Ok(granted)
     }
 

@@ -7,7 +7,7 @@ use api::caller::{Caller, Role};
 use api::lock;
 use api::records::{KIND_ENDPOINT, KIND_REPLICAS};
 use coordinator_core::rights::{Action, Rights};
-use coordinator_core::{Records, Refusal, find, full_name};
+use coordinator_core::{Records, Refusal, find};
 
 use crate::gate::{Gate, Granted, project_of_target};
 use crate::refused::Refused;
@@ -84,10 +84,10 @@ impl Pass {
 
     /// The id of the endpoint that the caller means by a name.
     pub fn endpoint_named(&self, name: &str) -> Result<String, Refused> {
-        let (rights, records) = (self.rights(), self.records());
-        if records.live(KIND_ENDPOINT, &format!("{name}{}", full_name::MARK)).next().is_none() {
+        if !self.gate.is_shared(KIND_ENDPOINT, name) {
             return Ok(name.to_owned());
         }
+        let (rights, records) = (self.rights(), self.records());
         if rights.endpoint.is_some() {
             return Ok(rights.addressed(&records, KIND_ENDPOINT, name));
         }

@@ -9,7 +9,7 @@ use axum::response::Response;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{FeatureGroup, name_of};
 use coordinator_core::rights::{Action, Rights};
-use coordinator_core::{Millis, Records, full_name};
+use coordinator_core::{Millis, Records};
 use gate::{Gate, Pass, Refused, Source};
 use gateway::{Fault, Shown, Trusted, bearer, refuse, retry_later, unauthorized};
 use store::Credential;
@@ -47,14 +47,13 @@ impl Source for Newest {
 pub(super) fn meant(gate: &Gate, uri: &Uri, headers: &HeaderMap) -> Option<Uri> {
     let (first, rest) = uri.path_and_query()?.as_str().strip_prefix('/')?.split_once('/')?;
     let (name, rest) = rest.split_once('/')?;
-    let key = bearer(headers).filter(|text| Credential::parse(text).is_some())?;
+    let key = bearer(headers)?;
     let (kind, name) = match first {
         "endpoints" => (api::records::KIND_ENDPOINT, name.to_owned()),
         "features" if !name.contains('%') => (FeatureGroup::NAME, name_of(name).to_string()),
         _ => return None,
     };
-    let records = gate.records();
-    records.live(kind, &format!("{name}{}", full_name::MARK)).next()?;
+    let records = gate.is_shared(kind, &name).then(|| gate.records())?;
     let rights = Rights::of(&records, &gate.identify(key)?, Millis(api::now_ms())).ok()?;
     let id = Some(rights.addressed(&records, kind, &name)).filter(|id| *id != name)?;
     format!("/{first}/{id}/{rest}").parse().ok()
