@@ -25,9 +25,14 @@ use serde_json::Value;
 /// Time limit for everything that a test waits for. Machines can be slow.
 pub const GUARD: Duration = Duration::from_secs(300);
 
+/// The path of the binary `cluster`, or of the program that `COHORT_TEST_PROGRAM` puts in its place.
+pub fn program_under_test() -> PathBuf {
+    std::env::var_os("COHORT_TEST_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_cluster").into()).into()
+}
+
 /// The binary `cluster`.
 pub fn cluster() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_cluster"));
+    let mut command = Command::new(program_under_test());
     command.current_dir(repository(""));
     command.env_remove("COHORT_DIR").env_remove("COHORT_CONFIG").env_remove("COHORT_LOG");
     // Jobs that install packages need an index, and offline it must be named.

@@ -1,6 +1,7 @@
 """Opens the apps of two projects in one Chromium, and lets the page of one reach for the other.
 
-Arguments: how the host names of apps end, a link that signs in to the console, and its address.
+Arguments: how the host names of apps end, the name of the second app, a link that signs in to the
+console, and its address.
 """
 
 import shutil
@@ -9,7 +10,7 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Page, expect, sync_playwright
 
-DOMAIN, LINK, CONSOLE = sys.argv[1:]
+DOMAIN, OTHER, LINK, CONSOLE = sys.argv[1:]
 # What a script can read at an address: with a request, and in a window that it opens.
 READ = """async (url) => {
     const found = [];
@@ -36,12 +37,13 @@ with sync_playwright() as playwright:
     context = browser.new_context()
     context.new_page().goto(LINK)
     vision = open_app(context.new_page(), "lab", "vision")
-    speech = open_app(context.new_page(), "lab--in-speech", "speech")
+    speech = open_app(context.new_page(), OTHER, "speech")
 
     assert "files of vision" in vision.evaluate(READ, vision.url)
     path = urlsplit(speech.url).path
     for url in (path, speech.url):
-        assert "files of" not in vision.evaluate(READ, url), url
+        read = vision.evaluate(READ, url)
+        assert "files of" not in read, f"{vision.url} reads {read!r} at {url}"
         with context.expect_page() as opened:
             vision.evaluate("(url) => { window.other = open(url) }", url)
         expect(opened.value.locator("body")).to_have_text("files of speech")

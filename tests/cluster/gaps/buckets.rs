@@ -1,4 +1,5 @@
-//! Workers and tasks get short-lived keys for S3. MinIO issues them, and enforces their policies.
+//! A bucket that no project has claimed is nobody's. Workers and tasks get short-lived keys for S3: MinIO issues them, and
+//! enforces their policies.
 
 use std::fs;
 use std::net::TcpStream;
@@ -8,14 +9,18 @@ use api::config::ClusterConfig;
 use api::protocol::tenant::Tenant;
 use serde_json::{Value, json};
 
+use crate::common::moto::{self, Moto};
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
 use crate::common::{
-    Running, ask, eventually, free_ports, run, scratch, small_job, start, try_http,
+    Running, ask, command, eventually, free_ports, run, scratch, small_job, start, try_http, up,
     wait_for_workers,
 };
 
 const SECRET: &str = "secret-of-the-store";
+/// Prints the object `$0`, with the credentials of a job.
+const GET: &str = r#"curl -sS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
+    -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$AWS_ENDPOINT_URL/$0""#;
 
 /// The status of a request with these keys.
 fn s3(keys: &Value, url: &str, more: &[&str]) -> String {
@@ -28,6 +33,49 @@ fn s3(keys: &Value, url: &str, more: &[&str]) -> String {
         curl.arg("-H").arg(format!("x-amz-security-token: {}", text("SessionToken")));
     }
     run(curl.args(more).arg(url)).stdout.trim().to_owned()
+}
+
+#[test]
+fn the_default_project_reads_neither_an_unclaimed_bucket_nor_a_backup() {
+    let Some(_network) = own_network() else { return };
+    let Some(server) = Moto::start() else { return };
+    let folder = &*scratch();
+    ["store", "payroll", "backups"].iter().for_each(|bucket| server.make_bucket(bucket));
+    moto::put(&server.address, "/payroll/rows.csv", b"private salaries");
+    moto::put(&server.address, "/store/prefix/files/projects/speech/rows.csv", b"private voices");
+    let (dir, config) = (&folder.join("c"), moto::config(folder, &server.address, "store"));
+    let cluster = up(dir, &["--config", config.to_str().expect("UTF-8")]);
+    let does = |line: &str| ask(dir, &Vec::from_iter(line.split(' '))).expect_code(0).stdout;
+    does("user add --administrator ada");
+    does("user add dan --role default=member");
+    does("project add speech");
+    does("roles on --strict");
+    does("backup s3://backups/monday");
+    let key = does("key create --user dan");
+    let runs = |words: &[&str]| {
+        let told = run(command(dir, &[&["run"], words].concat()).env("COHORT_KEY", key.trim()));
+        told.stdout + &told.stderr
+    };
+    // The worker fetches it as the data of a job; a job asks the coordinator for it.
+    let reads = |object: &str| {
+        let data = format!("in=s3://{object}");
+        let fetched = runs(&["--data", &data, "--", "sh", "-c", "cat $CLUSTER_DATA_IN"]);
+        [fetched, runs(&["--", "sh", "-c", GET, object])]
+    };
+
+    let told =
+        ["payroll/rows.csv", "backups/monday/store/files/projects/speech/rows.csv"].map(reads);
+    assert!(
+        !told.as_flattened().concat().contains("private"),
+        "a member of `default` reads: {told:#?}"
+    );
+    for [fetched, asked] in told {
+        assert!(fetched.contains("error: ") && asked.contains("AccessDenied"), "{fetched}{asked}");
+    }
+    does("project set default --bucket payroll");
+    let told = reads("payroll/rows.csv");
+    assert!(told.iter().all(|it| it.contains("private salaries")), "{told:#?}");
+    cluster.stop();
 }
 
 #[test]

@@ -77,7 +77,8 @@ fn a_built_in_job_has_only_the_rights_of_its_project() {
 
     fs::set_permissions(&text, Permissions::from_mode(0o600)).expect("closed");
     let refused = ask(&dir, &[&submit[..], &["--set", "name=closed"]].concat());
-    assert!(refused.code != 0 && refused.stderr.contains("Permission denied"), "{refused:?}");
+    assert_ne!(refused.code, 0, "it has trained on a file that only root may read: {refused:?}");
+    assert!(refused.stderr.contains("Permission denied"), "{refused:?}");
     fs::set_permissions(&text, Permissions::from_mode(0o644)).expect("opened");
 
     let theirs = dir.join("store/buckets/of-b/object");
@@ -134,7 +135,8 @@ fn model_servers_and_transforms_run_as_their_project() {
     does("deploy line --async --capture 100");
     let (_, replica) = cluster.ranks()[0];
     let user = user_of(replica);
-    assert!(user != 0 && !sees(replica, &folder.join("store.key")));
+    let sees_key = sees(replica, &folder.join("store.key"));
+    assert!(user != 0 && !sees_key, "the replica has user {user}; it sees the key: {sees_key}");
     let answer = does("predict line --input rows.csv --async --wait");
     assert!(answer.contains(|it: char| it.is_ascii_digit()), "{answer}");
     does("stop line --endpoint");
@@ -175,9 +177,12 @@ fn a_job_has_its_own_processes_and_temporary_folders() {
         let log = ask(&dir, &["logs", "other"]).stdout;
         log.split_once("it is ")?.1.split_once('.')?.0.parse::<u32>().ok()
     });
-    assert!(files.split(' ').all(|file| !Path::new(file).exists()), "the host has none of them");
-    let script = format!("for it in {files} /proc/{other} /proc/1; do ! ls -d $it || exit 1; done");
-    ask(&dir, &["--project", "a", "run", "sh", "-c", &script]).expect_code(0);
+    let script = format!("ls -d {files} /proc/{other} /proc/1 2> /dev/null; echo looked");
+    let seen = ask(&dir, &["--project", "a", "run", "sh", "-c", &script]).expect_code(0).stdout;
+    let of_host = Vec::from_iter(files.split(' ').filter(|file| fs::remove_file(file).is_ok()));
+    let sees_any = seen.contains(&name) || seen.contains("/proc/");
+    assert!(seen.contains("looked") && !sees_any, "project `a` sees: {seen}");
+    assert!(of_host.is_empty(), "the host has {of_host:?}");
     // The processes of one job share theirs, but the next job of the project has others.
     let script = format!(
         "! ls /tmp/{name} && rm -f /dev/shm/{name} && touch /tmp/$RANK && until ls /tmp/0 /tmp/1; do sleep 0.1; done"

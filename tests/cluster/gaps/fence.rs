@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, write_config};
-use crate::common::{Finished, Running, Scratch, eventually, run, scratch};
+use crate::common::{Finished, Running, Scratch, eventually, program_under_test, run, scratch};
 
 /// A project's user may be unable to read the Python of the tests.
 const PYTHON: &str = "/usr/bin/python3";
@@ -76,7 +76,7 @@ impl Site {
             run(Command::new("chown").args(["-R", "65534"]).arg(&*site.folder)).expect_code(0);
         }
         // The program may be in a folder that only root can read.
-        let (built, program) = (env!("CARGO_BIN_EXE_cluster"), site.folder.join("cluster"));
+        let (built, program) = (&program_under_test(), site.folder.join("cluster"));
         let copied =
             fs::hard_link(built, &program).or_else(|_| fs::copy(built, &program).map(drop));
         copied.expect("copied");
@@ -214,11 +214,15 @@ fn a_worker_that_is_not_root_serves_one_project_or_is_refused() {
     let logged = format!("exec \"$@\" 2> {}", log.display());
     let refused =
         Running::start(&mut site.line(&config, &["sh", "-c", &logged, "sh"], "worker --name w"));
-    site.does("--project speech run -d --name waits -- true");
+    let file = site.folder.join("tls/token");
+    let token = fs::read_to_string(&file).expect("readable");
+    site.does(&format!("--project speech run -d --name waits -- cat {}", file.display()));
     eventually("the refusal", || {
-        assert_eq!(site.does("--json workers"), "");
+        let told = site.ask("logs waits").stdout;
+        assert!(!told.contains(token.trim()), "a job has read the token: {told}");
         fs::read_to_string(&log).ok()?.contains("because it is not root").then_some(())
     });
+    assert_eq!(site.does("--json workers"), "");
     refused.stop();
 
     site.does(&format!("certs --output {} --workers w", site.folder.join("tls").display()));

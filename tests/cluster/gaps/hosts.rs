@@ -80,7 +80,8 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     for secret in ["token", "host.key"] {
         let text = fs::read_to_string(folder.join("tls").join(secret)).expect("readable");
         let line = text.lines().find(|line| !line.starts_with('-')).expect("a line");
-        run(Command::new("grep").args(["-rF", line]).arg(&own)).expect_code(1);
+        let found = run(Command::new("grep").args(["-rlFe", line]).arg(&own));
+        assert_eq!(found.code, 1, "the host has the cluster's `{secret}`: {found:?}");
     }
 
     // Its key is no client's, and makes no other keys.

@@ -5,6 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 
 use serde_json::Value;
 
+use crate::common::network::own_network;
 use crate::common::{ask, command, eventually, run, scratch, up};
 
 const REFUSAL: &str = "is not in a folder of project `a`";
@@ -22,6 +23,7 @@ steps.three.after = "two"
 
 #[test]
 fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
+    let Some(_network) = own_network() else { return };
     let folder = &*scratch();
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("opened");
     let (dir, own, other) = (&folder.join("c"), &folder.join("a"), &folder.join("b"));
@@ -58,7 +60,8 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     symlink(other, own.join("away")).expect("linked");
     let writes = r#"steps.one.run.command = ["sh", "-c", "echo a > $CLUSTER_OUTPUT_DIR/file"]"#;
     let told = ended(&start("away", &format!("outputs = 'file://OWN/away'\n{writes}")));
-    assert_eq!(fs::read_dir(other).expect("listed").count(), 1, "{told}");
+    let of_b = Vec::from_iter(fs::read_dir(other).expect("listed").flatten().map(|it| it.path()));
+    assert_eq!(of_b.len(), 1, "the leader has written to another project: {of_b:?}");
     assert!(told.contains(REFUSAL), "{told}");
 
     let id = start("property", PROPERTY);

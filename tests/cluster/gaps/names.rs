@@ -38,8 +38,8 @@ fn does(dir: &Path, line: &str) -> common::Finished {
     ask_json(dir, &Vec::from_iter(line.split(' '))).expect_code(0)
 }
 
-/// Starts an app `lab` in each of the projects `vision` and `speech`. No command of `cluster` starts an app of one's own.
-fn start_apps(dir: &Path) {
+/// Starts the app `lab` in the project `vision`, and `other` in `speech`. No command of `cluster` starts an app of one's own.
+fn start_apps(dir: &Path, other: &str) {
     for line in ["project add vision", "project add speech", "user add ada --administrator"] {
         does(dir, line);
     }
@@ -53,37 +53,38 @@ fn start_apps(dir: &Path) {
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let client = ClusterClient::connect(&all, &tls, token.expect("a token")).await;
         let client = client.expect("connected");
-        for project in ["vision", "speech"] {
+        for (project, name) in [("vision", "lab"), ("speech", other)] {
             let argv = ["python3", "-c", APP, &format!("files of {project}")].map(str::to_owned);
-            let spec = CommandSpec::new("lab".parse().expect("a name"), argv.into());
+            let spec = CommandSpec::new(name.parse().expect("a name"), argv.into());
             let spec = CommandSpec { app: true, ..spec };
             client.in_project(project).submit(&spec).await.expect("submitted");
         }
     });
 }
 
-/// Opens both apps in Chromium. `domain`: how their host names end.
-fn browse(toml: &str, domain: &str) {
+/// Opens both apps in Chromium. `domain`: how their host names end. `other`: the name that the second app asks for, and that it gets.
+fn browse(toml: &str, domain: &str, other: [&str; 2]) {
+    let Some(_network) = own_network() else { return };
     let Some(python) = python("COHORT_TEST_BROWSER") else { return };
     let folder = scratch();
     let (_up, dir) = up_with_config(&folder, toml, 2);
-    start_apps(&dir);
+    start_apps(&dir, other[0]);
     let console = does(&dir, "console").last_json();
     let mut test = Command::new(python);
-    test.arg(repository("tests/cluster/console/origins.py")).arg(domain);
+    test.arg(repository("tests/cluster/console/origins.py")).args([domain, other[1]]);
     run(test.args(["link", "url"].map(|it| console[it].as_str().expect("a URL")))).expect_code(0);
 }
 
 #[test]
 fn the_page_of_one_app_cannot_use_another() {
-    browse("", ".localhost");
+    browse("", ".localhost", ["desk", "desk"]);
 }
 
 #[test]
 fn apps_have_host_names_below_a_domain() {
     let port = free_ports(1)[0];
     let http = format!("[http]\napps_port = {port}\napps_url = \"http://*.apps.test:{port}\"\n");
-    browse(&http, ".apps.test");
+    browse(&http, ".apps.test", ["lab", "lab--in-speech"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use api::spec::command::{CommandSpec, SourceId};
 use client::ClusterClient;
 use serde_json::Value;
 
+use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
 use crate::common::{Running, ask, ask_json, command, eventually, free_ports, run, scratch};
 
@@ -20,6 +21,7 @@ const S3: &str = r#"curl -sS -o /dev/null -w '%{http_code}' --noproxy '*' --aws-
 
 #[test]
 fn equal_sources_and_models_of_two_projects_are_kept_apart() {
+    let Some(_network) = own_network() else { return };
     let folder = &*scratch();
     make_certificates(folder);
     let (ports, code) = (free_ports(1), &folder.join("code"));
@@ -77,7 +79,8 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     let is_closed_to_eve = |(id, keys): &(SourceId, [String; 2]), owner: &Path| {
         for key in keys {
             assert_eq!(s3(owner, key, &[]), "200", "{key}");
-            assert!(is_refused(s3(&eve.0, key, &[])), "{key}");
+            let status = s3(&eve.0, key, &[]);
+            assert!(is_refused(status.clone()), "another project gets {status} for {key}");
         }
         let spec = CommandSpec::new("copies".parse().expect("a name"), vec!["true".into()]);
         let spec = CommandSpec { source: Some(id.clone()), ..spec };
