@@ -238,6 +238,11 @@ impl ClusterConfig {
         all.filter(|path| path.parent().is_some()).collect()
     }
 
+    /// The settings of the store, with [`Self::store_uri`].
+    pub fn store_section(&self) -> StoreSection {
+        StoreSection { uri: self.store_uri(), ..self.store.clone() }
+    }
+
     /// The URI of the store, or its default.
     pub fn store_uri(&self) -> String {
         if !self.store.uri.is_empty() {

@@ -273,7 +273,7 @@ impl Coordinator {
         let mut leader_loop = LeaderLoop {
             options,
             queues: queues.clone(),
-            store: api::config::StoreSection { uri: config.store_uri(), ..config.store.clone() },
+            store: config.store_section(),
             features,
             leaderships: leaderships_sender,
         };
@@ -294,9 +294,7 @@ impl Coordinator {
                     fronts,
                     metrics: gateway::Collector::default(),
                 };
-                let store =
-                    api::config::StoreSection { uri: config.store_uri(), ..config.store.clone() };
-                HttpFront::open(front, raft.clone(), &queues, store)
+                HttpFront::open(front, raft.clone(), &queues, config.store_section())
             }
         };
         let numbers =

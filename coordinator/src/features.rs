@@ -4,7 +4,7 @@ mod routes;
 
 use std::sync::Arc;
 
-use api::config::{ClusterConfig, ConfigError, StoreSection};
+use api::config::{ClusterConfig, ConfigError};
 use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::offload::TaskError;
@@ -29,7 +29,7 @@ pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Option
     let wrong = |why: String| ConfigError::Disagreement(format!("features.valkey: {why}"));
     Ok(Arc::new(Options {
         store,
-        objects: Objects::of(&StoreSection { uri: config.store_uri(), ..config.store.clone() }),
+        objects: Objects::of(&config.store_section()),
         folder: config.cluster.dir.join("raft").join(config.coordinator.node.to_string()),
         valkey: valkey.transpose().map_err(wrong)?,
         // Each term sets it.

@@ -6,7 +6,7 @@ pub(crate) mod reports;
 
 use std::sync::Arc;
 
-use api::config::{ClusterConfig, StoreSection};
+use api::config::ClusterConfig;
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, ReplicasRecord};
 use api::spec::serving::Demand;
 use coordinator_core::kinds::endpoint::{EndpointRecord, Variant, VariantState};
@@ -37,8 +37,7 @@ pub(crate) struct Queues {
 
 impl Queues {
     pub(crate) fn new(config: &ClusterConfig) -> Result<Self, StoreError> {
-        let section = StoreSection { uri: config.store_uri(), ..config.store.clone() };
-        Ok(Self { storage: Storage::open(&section)?, config: Arc::new(config.clone()) })
+        Ok(Self { storage: Storage::open(&config.store_section())?, config: Arc::new(config.clone()) })
     }
 
     fn view(&self, raft: watch::Receiver<RaftHandle>) -> View {

@@ -53,7 +53,7 @@ pub(crate) struct Heavy {
 impl TaskHandlers {
     /// The handlers of this crate.
     pub fn new(config: &ClusterConfig, keys: &SigningKeys, spawn: Spawn) -> Self {
-        let store = StoreSection { uri: config.store_uri(), ..config.store.clone() };
+        let store = config.store_section();
         let heavy = Heavy {
             spawn,
             memory: config.coordinator.task_memory,

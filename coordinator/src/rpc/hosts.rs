@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use api::config::{ClusterConfig, StoreSection};
+use api::config::ClusterConfig;
 use api::diagnosis::host::{HostFacts, STORE_WAIT};
 use api::diagnosis::settings::Settings;
 use api::lock;
@@ -98,7 +98,7 @@ impl Hosts {
         if team::is_strict(&records) {
             return Default::default();
         }
-        let store = StoreSection { uri: self.config.store_uri(), ..self.config.store.clone() };
+        let store = self.config.store_section();
         let (mut names, error) = match timeout(STORE_WAIT, Buckets::of(&store).names()).await {
             Ok(Ok(names)) => (names, String::new()),
             Ok(Err(error)) => {

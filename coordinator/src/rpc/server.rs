@@ -125,10 +125,7 @@ impl Services {
                 validate: self.validate,
                 audit_log: self.audit_log,
                 audit_recorder: self.audit_recorder,
-                store: api::config::StoreSection {
-                    uri: config.store_uri(),
-                    ..config.store.clone()
-                },
+                store: config.store_section(),
             },
             logs: self.logs,
             hosts,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::Address;
-use api::config::{ClusterConfig, StoreSection};
+use api::config::ClusterConfig;
 use client::ClusterClient;
 use console::{Apps, ConsoleOptions};
 use coordinator::task_handlers::{Spawn, TaskHandlers};
@@ -23,7 +23,7 @@ pub fn start(
     coordinators: &[Address],
     keys: &SigningKeys,
 ) -> Result<(Fronts, TaskHandlers)> {
-    let section = StoreSection { uri: config.store_uri(), ..config.store.clone() };
+    let section = config.store_section();
     let uri = &section.uri;
     let host = Host::new(config, &config.cluster.dir, own_program()?, keys.token());
     let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
