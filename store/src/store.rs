@@ -352,20 +352,7 @@ impl Store {
     /// Every object below the folder `prefix`, sorted by key: `a/b` does not list `a/bc`. A folder that
     /// does not exist is empty.
     pub async fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
-        let attempt = self.attempt("list", prefix);
-        let path = self.path(prefix)?;
-        let mut stream = self.inner.list(Some(&path));
-        let mut found = Vec::new();
-        while let Some(meta) = stream.try_next().await.map_err(|error| attempt.failed(error))? {
-            if found.len() == LIST_MAX {
-                let (key, max) = (prefix.to_owned(), LIST_MAX);
-                let problem = format!("more than {max} objects lie below it");
-                return Err(StoreError::Key { key, problem });
-            }
-            if let Some(key) = self.key(&meta.location) {
-                found.push(ObjectInfo { key, bytes: meta.size });
-            }
-        }
+        let mut found = self.collect(prefix, |object, _| object).await?;
         found.sort_by(|a, b| a.key.cmp(&b.key));
         // An encrypted log may have replaced a plain one a moment ago.
         found.dedup_by(|a, b| a.key == b.key);
@@ -377,14 +364,25 @@ impl Store {
         &self,
         prefix: &str,
     ) -> Result<Vec<(String, Option<String>)>, StoreError> {
+        let version = |object: ObjectInfo, meta: &ObjectMeta| {
+            let time = meta.last_modified.timestamp_millis();
+            (object.key, meta.e_tag.as_ref().map(|tag| format!("{tag} {time}")))
+        };
+        self.collect(prefix, version).await
+    }
+
+    async fn collect<T>(
+        &self,
+        prefix: &str,
+        make: fn(ObjectInfo, &ObjectMeta) -> T,
+    ) -> Result<Vec<T>, StoreError> {
         let mut found = Vec::new();
         let listed = self.visit(prefix, |object, meta| {
             if found.len() == LIST_MAX {
                 let problem = format!("more than {LIST_MAX} objects lie below it");
                 return Err(StoreError::Key { key: prefix.to_owned(), problem });
             }
-            let time = meta.last_modified.timestamp_millis();
-            found.push((object.key, meta.e_tag.as_ref().map(|tag| format!("{tag} {time}"))));
+            found.push(make(object, meta));
             Ok(())
         });
         listed.await?;
