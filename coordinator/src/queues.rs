@@ -37,7 +37,10 @@ pub(crate) struct Queues {
 
 impl Queues {
     pub(crate) fn new(config: &ClusterConfig) -> Result<Self, StoreError> {
-        Ok(Self { storage: Storage::open(&config.store_section())?, config: Arc::new(config.clone()) })
+        Ok(Self {
+            storage: Storage::open(&config.store_section())?,
+            config: Arc::new(config.clone()),
+        })
     }
 
     fn view(&self, raft: watch::Receiver<RaftHandle>) -> View {

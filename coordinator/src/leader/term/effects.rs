@@ -79,8 +79,6 @@ impl Term {
             {
                 serve.queue = crate::queues::folder_of(self.options.raft.clone(), &task.workload);
             }
-        }
-        if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
             coordinator_core::hub_tokens::add_secrets(assignment);
             let generation = assignment.generation();
             let mut secret = || self.secrets.of(&task.workload, generation);
