@@ -28,6 +28,9 @@ pub struct Caller {
     /// For a job: the identity of the worker that got its credentials, which end with it. Empty: that has the token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub worker: String,
+    /// It asks whether a name is free, so a record that only another project has is absent instead of refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_probing: bool,
 }
 
 /// What a caller has shown.
@@ -136,7 +139,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         serde_json::from_value(text.into()).map_err(|_| {
             let found = text.escape_debug().to_string();
-            format!("`{found:.80}` is no role: expected viewer, member, approver or administrator")
+            format!("`{found:.80}` is no role in a project: expected viewer, member or approver")
         })
     }
 }

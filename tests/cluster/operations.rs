@@ -122,6 +122,12 @@ fn a_file_makes_users_projects_and_quotas() {
     for (key, mistake, code, expected) in [
         (None, "[users.bob]\nadmin = true", 2, "admin"),
         (None, "[users.bob]\nroles = { visoin = 'member' }", 2, "no project \\\"visoin\\\""),
+        (
+            None,
+            "[users.bob]\nroles = { vision = 'owner' }",
+            2,
+            "expected viewer, member or approver",
+        ),
         (None, "[projects.z]\nfolders = ['data']", 2, "expected an absolute path"),
         (None, "[projects.y]\nbuckets = ['b']\n[projects.z]\nbuckets = ['b']", 2, "listed twice"),
         (Some(&*ada), "[users.ada]", 2, "no longer be an administrator"),

@@ -89,7 +89,7 @@ fn shards_of_two_workers_meet_in_an_encrypted_bucket_with_roles_on() {
     does(&dir, "stop it");
     reaches(&dir, "stopped");
     recorded(&ann, &[1, 3]);
-    ask_json(&eve, &["checkpoints", "@it"]).expect_code(6);
+    ask_json(&eve, &["checkpoints", "it"]).expect_code(6);
     let verified = does(&dir, "checkpoint verify it").stdout;
     assert_eq!(verified.matches("ok (2 shards, 1 tensor").count(), 2, "{verified}");
     let differences = does(&dir, "checkpoint diff it").stdout;

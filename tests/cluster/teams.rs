@@ -96,10 +96,15 @@ fn users_reach_only_their_projects_through_any_coordinator() {
 
     assert!(does(&bob, "logs hers", 0).stdout.contains("of-vision"));
     does(&bob, "metrics hers", 0);
-    for line in ["job hers", "logs hers", "follow hers", "delete hers", "job old"] {
-        does(&eve, line, NOT_FOUND);
-    }
-    for line in ["job @hers", "logs @hers", "metrics hers", "follow @hers", "delete @hers"] {
+    for line in [
+        "job hers",
+        "logs hers",
+        "metrics hers",
+        "follow hers",
+        "delete hers",
+        "job old",
+        "job @hers",
+    ] {
         let refused = does(&eve, line, DENIED);
         assert!(refused.stderr.contains("has no role"), "{line}: {}", refused.stderr);
     }

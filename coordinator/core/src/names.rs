@@ -21,7 +21,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 pub(crate) use self::projects::{
-    claim, claim_own, claim_title, is_per_project, kin, owner, with_full_name,
+    check_reserved, claim, claim_own, claim_title, is_per_project, kin, owner, with_full_name,
 };
 use crate::decision::Refusal;
 use crate::draft::Draft;

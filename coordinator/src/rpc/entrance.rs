@@ -97,8 +97,11 @@ impl Entrance {
         }
         let text = shown.to_str().unwrap_or_default();
         match self.token.keys.verify(text).map(|it| it.caller()) {
-            Some(own) if named.project.is_empty() => Ok(own),
-            Some(own) => Ok(Caller { project: named.project, ..own }),
+            Some(own) => Ok(Caller {
+                project: if named.project.is_empty() { own.project } else { named.project },
+                is_probing: named.is_probing,
+                ..own
+            }),
             None if Credential::parse(text).is_some() => Err(Status::unauthenticated(
                 "the key is damaged, retired or belongs to another cluster: `cluster login` takes another one",
             )),

@@ -109,6 +109,38 @@ pub fn table(header: &[&str], rows: Vec<Vec<String>>, empty: &str) {
     self::rows([header].into_iter().chain(rows).collect());
 }
 
+/// The same for records, each with its project. If there are several projects, the second column names them.
+pub fn table_of_projects<'a>(
+    header: &[&str],
+    mut rows: Vec<Vec<String>>,
+    projects: impl IntoIterator<Item = &'a str>,
+    empty: &str,
+) {
+    let (mut header, projects) = (header.to_vec(), Vec::from_iter(projects));
+    if projects.iter().any(|it| *it != projects[0]) && !header.contains(&"project") {
+        header.insert(1, "project");
+        for (row, project) in rows.iter_mut().zip(projects) {
+            row.insert(1, project.to_owned());
+        }
+    }
+    table(&header, rows, empty);
+}
+
+/// [`list`] with that table.
+pub fn list_of_projects<'a, T: Serialize>(
+    global: &Global,
+    records: &[T],
+    header: &[&str],
+    row: impl FnMut(&T) -> Vec<String>,
+    projects: impl IntoIterator<Item = &'a str>,
+    empty: &str,
+) {
+    match global.json {
+        true => records.iter().for_each(json),
+        false => table_of_projects(header, records.iter().map(row).collect(), projects, empty),
+    }
+}
+
 /// Prints rows in columns.
 pub fn rows(rows: Vec<Vec<String>>) {
     let mut table = Table::new();

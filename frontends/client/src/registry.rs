@@ -54,7 +54,7 @@ impl ClusterClient {
         // Only a title that is a name takes over the models that have it.
         let is_name = first.as_str().eq_ignore_ascii_case(&spec.title);
         let (mut name, mut number) = (first.clone(), 1);
-        while self.group_of(&name).await?.is_some()
+        while self.probing().group_of(&name).await?.is_some()
             || !((is_name && number == 1) || self.models(Some(&name)).await?.is_empty())
         {
             number += 1;

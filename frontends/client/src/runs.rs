@@ -24,7 +24,12 @@ impl ClusterClient {
     pub async fn run(&self, name: &str) -> Result<Run> {
         let command = Command::Get { kind: KIND_ANY_RUN.to_owned(), id: name.to_owned() };
         let missing = match self.execute(&command).await {
-            Err(missing @ ClientError::NotFound(_)) if !name.starts_with('@') => missing,
+            // A run of its own can have the name of another project's job as its title.
+            Err(missing @ (ClientError::NotFound(_) | ClientError::Denied(_)))
+                if !name.starts_with('@') =>
+            {
+                missing
+            }
             found => return read(found?),
         };
         let filter = vec![Condition::new("title", Operator::Equal, name)];

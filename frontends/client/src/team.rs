@@ -35,6 +35,12 @@ impl ClusterClient {
         self.as_caller(Caller { project: project.to_owned(), ..self.caller().clone() })
     }
 
+    /// The same caller before it creates a record: a name that only another project has is `NotFound`, not `Denied`.
+    #[must_use]
+    pub fn probing(&self) -> Self {
+        self.as_caller(Caller { is_probing: true, ..self.caller().clone() })
+    }
+
     /// Who it is.
     pub fn caller(&self) -> &Caller {
         &self.coordinators.caller

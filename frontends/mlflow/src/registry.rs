@@ -169,7 +169,7 @@ fn taken(title: &str) -> Error {
 async fn create(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
     let (title, tags) = (title(&fields, "name")?, tags(&fields)?);
     let description = fields.text("description")?.unwrap_or_default().to_owned();
-    if look_up(&client, title).await?.is_some() {
+    if look_up(&client.probing(), title).await?.is_some() {
         return Err(taken(title));
     }
     let spec = ModelGroupSpec { title: title.to_owned(), description, ..ModelGroupSpec::default() };
@@ -204,7 +204,7 @@ async fn describe(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<
 /// The versions keep their name in the cluster, because endpoints and runs refer to it.
 async fn rename(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
     let (new, name) = (title(&fields, "new_name")?, recorded(&client, &fields).await?);
-    if look_up(&client, new).await?.is_some_and(|other| other.name != name) {
+    if look_up(&client.probing(), new).await?.is_some_and(|other| other.name != name) {
         return Err(taken(new));
     }
     match change(&client, &name, |spec| spec.title = new.to_owned()).await {

@@ -133,7 +133,7 @@ pub fn apply(args: &Create, files: &str, on_violation: Option<Child>) -> Result<
 
 /// What a new monitor may replace: one without a baseline must not be in the way of the corrected request.
 pub async fn replaceable(client: &ClusterClient, name: &Name) -> Expected {
-    let former = client.record::<Monitor>(name.as_str()).await;
+    let former = client.probing().record::<Monitor>(name.as_str()).await;
     let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
     if has_failed { Expected::Any } else { Expected::Absent }
 }

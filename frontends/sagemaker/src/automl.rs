@@ -102,7 +102,7 @@ async fn create(call: Call<'_>) -> Result<Value> {
     let Call { api, caller, request, .. } = call;
     let name = text(request, NAME);
     let spec = request::workload(api, caller, request).await?;
-    if jobs::requested(api, spec.name()).await?.is_some() {
+    if jobs::requested(&api.probing(), spec.name()).await?.is_some() {
         let text = format!("A job with the name {name} exists already: choose another name.");
         return Err(ApiError::new(IN_USE, text));
     }

@@ -80,6 +80,11 @@ impl Api {
         Self { options: Arc::clone(&self.options), client, pass: Some(pass.clone()), are_roles_on }
     }
 
+    /// The same to ask whether a name is free. See [`ClusterClient::probing`].
+    pub(crate) fn probing(&self) -> Self {
+        Self { client: self.client.probing(), ..self.clone() }
+    }
+
     /// The same for the request of a record.
     pub(crate) async fn of_sender(options: ApiOptions, sender: &Sender) -> Result<Self> {
         let api = Self::new(options)?;

@@ -176,7 +176,7 @@ pub(crate) fn description(job: &Workload<Spec>) -> Map<String, Value> {
 pub(crate) async fn submit(api: &Api, mut spec: Spec, noun: &str) -> Result<()> {
     let name = spec.name().clone();
     // The leader refuses the name, too, unless a later workload has hidden it.
-    if requested(api, &name).await?.is_none() {
+    if requested(&api.probing(), &name).await?.is_none() {
         let config = spec.request().map_or(&Value::Null, |it| &it["ExperimentConfig"]);
         let assignment = Assignment::of(api, config).await?;
         if let Spec::Job(JobSpec { experiment, tags, .. })

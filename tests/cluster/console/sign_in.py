@@ -163,7 +163,7 @@ def journey(browser, url, old_link):
     save()
     says(sign_in(browser, url, "1"), "has no role here")
     assert roles()["ann"] == {}
-    says(ann, "Not found", f"{url}records/notebook/lab")
+    says(ann, "Not allowed", f"{url}records/notebook/lab")
     press(ada, "Remove ann", "link")
     press(ada, "Remove")
     cluster("user add ann --administrator")

@@ -39,11 +39,11 @@ fn does(dir: &Path, line: &str) -> common::Finished {
 }
 
 /// Starts the app `lab` in the project `vision`, and `other` in `speech`. No command of `cluster` starts an app of one's own.
-fn start_apps(dir: &Path, other: &str) {
+fn start_apps(dir: &Path, roles: &str, other: &str) {
     for line in ["project add vision", "project add speech", "user add ada --administrator"] {
         does(dir, line);
     }
-    does(dir, "roles on");
+    does(dir, roles);
     let access = fs::read(dir.join("client.json")).expect("a cluster");
     let access: Value = serde_json::from_slice(&access).expect("JSON");
     let all: Vec<Address> = serde_json::from_value(access["coordinators"].clone()).expect("some");
@@ -63,12 +63,12 @@ fn start_apps(dir: &Path, other: &str) {
 }
 
 /// Opens both apps in Chromium. `domain`: how their host names end. `other`: the name that the second app asks for, and that it gets.
-fn browse(toml: &str, domain: &str, other: [&str; 2]) {
+fn browse(toml: &str, roles: &str, domain: &str, other: [&str; 2]) {
     let Some(_network) = own_network() else { return };
     let Some(python) = python("COHORT_TEST_BROWSER") else { return };
     let folder = scratch();
     let (_up, dir) = up_with_config(&folder, toml, 2);
-    start_apps(&dir, other[0]);
+    start_apps(&dir, roles, other[0]);
     let console = does(&dir, "console").last_json();
     let mut test = Command::new(python);
     test.arg(repository("tests/cluster/console/origins.py")).args([domain, other[1]]);
@@ -77,28 +77,37 @@ fn browse(toml: &str, domain: &str, other: [&str; 2]) {
 
 #[test]
 fn the_page_of_one_app_cannot_use_another() {
-    browse("", ".localhost", ["desk", "desk"]);
+    browse("", "roles on --strict", ".localhost", ["desk", "desk"]);
 }
 
 #[test]
 fn apps_have_host_names_below_a_domain() {
     let port = free_ports(1)[0];
     let http = format!("[http]\napps_port = {port}\napps_url = \"http://*.apps.test:{port}\"\n");
-    browse(&http, ".apps.test", ["lab", "lab--in-speech"]);
+    browse(&http, "roles on", ".apps.test", ["lab", "lab--in-speech"]);
 }
 
 #[test]
-fn strict_roles_refuse_apps_that_would_share_an_origin() {
+fn only_strict_roles_move_apps_to_their_own_origin_or_refuse_them() {
     let Some(_network) = own_network() else { return };
     let folder = scratch();
     let (_up, dir) =
         up_with_config(&folder, "[http]\napps_port = 7099\nhosts = [\"ml.test\"]\n", 1);
-    does(&dir, "user add ada --administrator");
-    let ask = || send_body("127.0.0.1:7099", "GET /apps/lab/", &["host: ml.test:7099"], "");
-    does(&dir, "roles on");
-    assert!(ask().starts_with("HTTP/1.1 401"), "{}", ask());
+    start_apps(&dir, "roles on", "desk");
+    let ask = |host: &str| {
+        let headers = [&*format!("host: {host}:7099"), "sec-fetch-site: none"];
+        send_body("127.0.0.1:7099", "GET /apps/lab/", &headers, "")
+    };
+    for answer in ["ml.test", "127.0.0.1", "localhost"].map(ask) {
+        assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    }
     does(&dir, "roles on --strict");
-    assert!(ask().starts_with("HTTP/1.1 409") && ask().contains("http.apps_url"), "{}", ask());
+    let [refused, moved] = ["ml.test", "127.0.0.1"].map(ask);
+    assert!(refused.starts_with("HTTP/1.1 409") && refused.contains("http.apps_url"), "{refused}");
+    let to = moved
+        .split_once("location: http://lab-")
+        .and_then(|it| it.1.split_once(".localhost:7099/apps/lab/"));
+    assert_eq!(to.map(|(digest, _)| digest.len() * 4), Some(128), "{moved}");
 }
 
 #[test]

@@ -51,10 +51,13 @@ BATCHES = re.compile("Batch|LogPoints")
 DESTROYS = re.compile(
     "(?!GET ).*(delete|remove|revoke|stop|/rename|apply|roles off)", re.IGNORECASE
 )
-# A name means the record of the caller's project, so `other` has none.
-ABSENT = re.compile(
-    r"in project .speech.|not ?found|not find|not.exist|there is none|is no trial", re.IGNORECASE
-)
+# The records of the rows with `+`.
+CREATED = {
+    "apply": "alarm zz-alarm",
+    "Cluster.Deploy": "endpoint zz-endpoint",
+    "model-group": "model-group zz-group",
+    "pipeline save": "pipeline zz-pipeline",
+}
 BROKEN = "the row is wrong, or its answer does not come: "
 FLOW = "[source]\nuri = 's3://zz-bucket/KEY'"
 KEYS, COOKIES, VALUES = {}, {}, {}
@@ -240,6 +243,7 @@ def send_aws(row, caller):
 
 def fill(text, caller):
     values = VALUES | {"me": f"new-{caller}", "key": KEYS[caller], "unique": uuid.uuid4().hex}
+    values["model"] = "own:1" if caller == "other" else "zz-job:1"
     return re.sub(r"\$([a-z]+)", lambda found: values[found[1]], text)
 
 
@@ -374,18 +378,15 @@ def rows_of_kind(row):
 
 def mistake(row, caller, answer):
     level = row.level.rstrip("?!+")
-    may_be_absent = "?" in row.level or (not answer.is_done and ABSENT.search(answer.text))
     if answer.text.startswith(BROKEN):
         return "has no answer"
-    if caller == "other" and BATCHES.search(row.name) and ABSENT.search(answer.text):
-        return None
     if caller in ALLOWED[level]:
         if answer.is_refused:
             return "was refused"
         # Otherwise `other` would miss only what nobody is shown.
         if row.level in ("user", "viewer?") and not answer.is_done:
             return "failed"
-    elif not answer.is_refused and not (caller == "other" and may_be_absent):
+    elif not answer.is_refused and not ("?" in row.level and caller == "other"):
         return "was not refused"
     elif not answer.is_refused and answer.is_done and level != "viewer":
         return "succeeded"
@@ -406,6 +407,17 @@ def callers(row):
         return CALLERS
     refused = [role for role in ROLES if role not in ALLOWED[row.level.rstrip("?!+")]]
     return [*(refused[-1:] or ["expired"]), *ROLES[len(refused) :][:1], "other"]
+
+
+def check_creates_own(row):
+    def read(project):
+        record = done(f"--project {project} get {CREATED[row.name]}")[0]
+        return [record[it] for it in ("project", "id", "revision", "spec")]
+
+    first, answer = read("vision"), send(row, "other")
+    assert answer.is_done, (row, answer.text)
+    assert read("speech")[:2] == ["speech", f"{first[1]}--in-speech"], (row, read("speech"))
+    assert read("vision") == first and first[0] == "vision", (row, first)
 
 
 def audited(outcome):
@@ -470,6 +482,9 @@ def main():
     for entry in audited("changed"):
         if entry["number"] not in known:
             mistakes.append(f"a refused request has changed something: {entry}")
+    for row in rows:
+        if "+" in row.level:
+            check_creates_own(row)
     send_all([(row, caller) for row, caller in allowed if "!" not in row.level], 1)
     entries = done("audit --limit 100000")
     for entry in entries:

@@ -79,8 +79,15 @@ class User:
             return str(answer.read().decode())
 
 
+def shown_projects(line: str) -> set[str]:
+    header, *rows = (it.split() for it in ada.run(line).splitlines())
+    same(header[1], "PROJECT")
+    return {row[1] for row in rows} & {"speech", "vision"}
+
+
 def command_line() -> None:
     for seed, user in enumerate((ann, eve)):
+        user.run("job digits", 6 if user is eve else 3)
         sets = f"--set name=digits --set seed={seed} --set stop.max_steps=1"
         user.does(f"submit {FOLDER}/job.toml --follow {sets}")
         user.does("deploy digits")
@@ -94,6 +101,10 @@ def command_line() -> None:
         eve.run(f"{line} digits")
     for line in ("jobs", "endpoints", "models", "runs"):
         assert "digits--in-speech" in ada.run(line), line
+        assert shown_projects(line) == {"speech", "vision"} and "PROJECT" not in eve.run(line), line
+    for user in (ann, eve):
+        user.does("notebook lab --empty --detach")
+        user.does("stop lab")
     eve.does("tag digits whose=eve")
     same([it.does("get job digits")[0].get("tags") for it in (ann, eve)], [None, {"whose": "eve"}])
 
@@ -141,7 +152,7 @@ def mlflow() -> None:
     root, ids = "/api/2.0/mlflow", []
     for user in (ann, eve):
         by_name = f"{root}/experiments/get-by-name?experiment_name=digits"
-        same(user.ask(by_name)[0], 404)
+        same(user.ask(by_name)[0], 404 if user is ann else 403)
         ids.append(user.got(f"{root}/experiments/create", {"name": "digits"})["experiment_id"])
         same(user.got(by_name)["experiment"]["experiment_id"], ids[-1])
         same(user.ask(f"{root}/experiments/create", {"name": "digits"})[0], 400)
@@ -192,6 +203,7 @@ def automation() -> None:
                 time.sleep(0.1)
     for kind in ("pipeline", "schedule", "trigger", "features"):
         same(len(ada.does(f"{kind} list")), 2)
+        same(shown_projects(f"{kind} list"), {"speech", "vision"})
     same(len(ada.sagemaker.list_pipelines()["PipelineSummaries"]), 2)
 
 
@@ -203,7 +215,10 @@ def deletion() -> None:
 
 
 def strict() -> None:
+    ann.does("model-group hers")
+    eve.run("get model-group hers", 6)
     ada.does("roles on --strict")
+    eve.run("get model-group hers", 3)
     assert "project `vision` has one" in ada.run("--project speech delete digits --kind job", 3)
     for line in ("stop piped", "deploy digits --name piped", "get pipeline digits"):
         assert SEVERAL in ada.run(line, 4), line

@@ -183,6 +183,7 @@ impl Leader {
         let (kind, name) = (spec.kind(), spec.name());
         let (project, caller) = (origin.project(), origin.rights.as_ref());
         rights::check_references(records, project, caller, kind, &|| address::of(spec))?;
+        names::check_reserved(records, project, kind, name.as_str())?;
         if kind != KIND_REPLICAS {
             rights::check_name(records, origin.project(), name)?;
         }

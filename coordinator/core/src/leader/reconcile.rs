@@ -112,6 +112,7 @@ impl Leader {
                 format!("{kind} `{name}` has {bytes} bytes, expected at most {SPEC_BYTES_MAX}");
             return Err(Refusal::Invalid(text));
         }
+        names::check_reserved(records, origin.project(), kind, name.as_str())?;
         let hooks = kinds::hooks(kind);
         if hooks.shares_names_with_jobs {
             rights::check_name(records, origin.project(), name)?;

@@ -111,6 +111,7 @@ impl Leader {
                 let text = format!("the name of a run needs 1 to {ALIAS_CHARS_MAX} characters");
                 return Err(Refusal::Invalid(text));
             }
+            names::check_reserved(records, origin.project(), KIND_RUN, alias)?;
             let stored = names::claim_title(records, origin.project(), KIND_RUN, alias);
             if names::holder(records, KIND_RUN, &stored).is_some() {
                 return taken(alias);
@@ -233,6 +234,7 @@ impl Leader {
         title: &str,
     ) -> Result<(), Refusal> {
         experiment::check_title(title)?;
+        names::check_reserved(records, project, KIND_EXPERIMENT, title)?;
         let Some(id) = titled(records, project, title) else { return Ok(records.sound()?) };
         let note = experiment::check_active(records, &id).err().map(|why| format!("; {why}"));
         let (title, note) = (quoted(title), note.unwrap_or_default());
@@ -265,6 +267,7 @@ impl Leader {
         title: &str,
     ) -> Result<Option<String>, Refusal> {
         experiment::check_title(title)?;
+        names::check_reserved(records, origin.project(), KIND_EXPERIMENT, title)?;
         let found = titled(records, origin.project(), title);
         match &found {
             Some(id) if records.of_project(origin.project()).get(KIND_EXPERIMENT, id).is_none() => {

@@ -7,10 +7,12 @@ use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_EXPERIMENT, KIND_RUN};
 
 use super::{exactly, holder, key};
+use crate::decision::Refusal;
 use crate::full_name;
 use crate::kinds::team::{self, Project, are_on};
 use crate::kinds::{self, Envelope, Kind};
 use crate::records::Records;
+use crate::text::quoted;
 use crate::transaction::RecordKey;
 
 /// These share their names, because they all make versions of one model.
@@ -113,6 +115,34 @@ pub(crate) fn claim_title(records: &Records, project: &str, kind: &str, title: &
     match holder(&own, kind, title) {
         None if holder(&own, kind, &full).is_some() || is_taken() => full,
         _ => title.to_owned(),
+    }
+}
+
+/// With strict roles, the full names of a project are only for its own records. Earlier releases accepted them from anybody.
+pub(crate) fn check_reserved(
+    records: &Records,
+    project: &str,
+    kind: &str,
+    name: &str,
+) -> Result<(), Refusal> {
+    let is_own = full_name::short(name, project) != name;
+    if is_own
+        || !name.contains(full_name::MARK)
+        || !is_per_project(kind)
+        || !team::is_strict(records)
+    {
+        return Ok(());
+    }
+    let all = records.live(Project::NAME, "").map(|(key, _)| key.id.as_str());
+    let other = all.chain([DEFAULT_PROJECT]).find(|it| full_name::short(name, it) != name);
+    // A project keeps a name that it already has.
+    match other.filter(|_| owner(records, kind, name).is_none_or(|(own, _)| own != project)) {
+        Some(other) => Err(Refusal::Invalid(format!(
+            "found the name {}, but names that end with `{}{other}` are reserved for project `{other}`: choose another name",
+            quoted(name),
+            full_name::MARK
+        ))),
+        None => Ok(()),
     }
 }
 

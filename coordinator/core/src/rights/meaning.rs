@@ -16,8 +16,8 @@ use api::tracking::{KIND_ANY_RUN, RUN_KINDS};
 
 use super::{Rights, project_of};
 use crate::decision::Refusal;
-use crate::kinds::Kind;
 use crate::kinds::team::{Key, Project};
+use crate::kinds::{KINDS, Kind};
 use crate::records::Records;
 use crate::text::quoted;
 use crate::{full_name, names};
@@ -47,6 +47,18 @@ impl Rights {
     /// console's addresses and the cluster's own requests have ids.
     fn means_first(&self) -> bool {
         !self.are_roles_strict || matches!(self.caller.front, Front::Console | Front::Cluster)
+    }
+
+    /// Whether a name of a project that it cannot see is absent to it. Otherwise it is refused, as in earlier releases.
+    fn misses_foreign(&self, records: &Records, name: &str) -> bool {
+        // Those had no full names. Clients try several kinds for a name, and must get as far as the caller's own record.
+        let has_full_name = |project: &String| {
+            let kinds = KINDS.iter().map(|it| it.name()).filter(|it| names::is_per_project(it));
+            kinds
+                .filter_map(|kind| names::owner(records, kind, &full_name::of(kind, name, project)))
+                .any(|(own, _)| own == *project)
+        };
+        self.are_roles_strict || self.caller.is_probing || self.roles.keys().any(has_full_name)
     }
 
     /// What it means by a name of one of these kinds.
@@ -112,7 +124,12 @@ impl Rights {
             return Ok(Meaning::Plain);
         };
         let hint = match self.only_project() {
-            _ if seen.is_empty() => String::new(),
+            _ if seen.is_empty() => {
+                if !self.misses_foreign(records, full_name::split(kind, text).0) {
+                    return Ok(Meaning::Plain);
+                }
+                String::new()
+            }
             Some(_) if !self.means_first() => {
                 format!(": project `{project}` has one; choose it with --project")
             }
@@ -130,7 +147,7 @@ impl Rights {
     /// The id that it means by the name of a record that is no workload; the name itself if there is no other.
     ///
     /// # Errors
-    /// `Conflict` if it sees several, and `NotFound` if only another project has one.
+    /// `Conflict` if it sees several, and `NotFound` for [`Meaning::Foreign`].
     pub fn id_of(&self, records: &Records, kind: &str, name: &str) -> Result<String, Refusal> {
         let found = match self.meaning(records, &[kind], name)? {
             Meaning::Plain => None,
@@ -185,7 +202,9 @@ impl Rights {
                 if let Some(name) = apply.spec["endpoint"].as_str()
                     && apply.spec["project"].is_null()
                 {
-                    match self.id_of(records, KIND_ENDPOINT, name) {
+                    let mut probing = self.clone();
+                    probing.caller.is_probing = true;
+                    match probing.id_of(records, KIND_ENDPOINT, name) {
                         Err(Refusal::NotFound(_)) => apply.spec["project"] = self.project().into(),
                         id => apply.spec["endpoint"] = id?.into(),
                     }
@@ -270,7 +289,21 @@ impl Rights {
                 _ => self.project().to_owned(),
             },
         };
-        *name = names::claim(records, &project, kind, name);
+        let claimed = names::claim(records, &project, kind, name);
+        // Its rights would let it change that record in place of its own.
+        if names::is_per_project(kind) && (claimed != *name || !self.means_first()) {
+            let mut owners =
+                kinds.iter().filter_map(|it| names::owner(records, it, claimed.as_str()));
+            if let Some((other, _)) =
+                owners.find(|it| it.0 != project && self.has(Role::Member, &it.0))
+            {
+                return Err(Refusal::Conflict(format!(
+                    "project `{other}` has the name `{claimed}`, which this {} needs in project `{project}`: choose another name",
+                    api::records::noun(kind)
+                )));
+            }
+        }
+        *name = claimed;
         Ok(())
     }
 

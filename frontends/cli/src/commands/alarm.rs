@@ -268,11 +268,12 @@ async fn list(global: &Global) -> Result<()> {
             reason,
         ]
     };
-    output::list(
+    output::list_of_projects(
         global,
         &all,
         &["name", "state", "since", "watches for", "reason"],
         row,
+        all.iter().map(|it| it.project()),
         "no alarms",
     );
     Ok(())

@@ -387,7 +387,8 @@ pub async fn list(global: &Global) -> Result<()> {
     };
     let header =
         ["name", "model", "state", "ready replicas", "variant", "workload", "requests", "reason"];
-    output::list(global, &shown, &header, row, "no endpoints");
+    let projects = shown.iter().map(|it| it.project());
+    output::list_of_projects(global, &shown, &header, row, projects, "no endpoints");
     if let Some(url) = http::invocations(&access, &client, "NAME").await? {
         output::line(&format!("send requests to {url}"));
     }

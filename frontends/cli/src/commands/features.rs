@@ -242,7 +242,7 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
     let mut rows = None;
     if let Some(table) = &args.from {
         // Before the work, which can take long.
-        if client.feature_group(&args.group).await.is_ok() {
+        if client.probing().feature_group(&args.group).await.is_ok() {
             let text = format!("feature group `{}` already exists", args.group);
             return Err(CliError::new(ExitClass::Conflict, text)
                 .with_hint("`cluster features load` writes a table to it"));
@@ -282,7 +282,8 @@ async fn list(global: &Global) -> Result<()> {
         ]
     };
     let header = ["name", "id", "features", "stores", "created", "description"];
-    output::list(global, &all, &header, row, "no feature groups");
+    let projects = all.iter().map(|it| it.project());
+    output::list_of_projects(global, &all, &header, row, projects, "no feature groups");
     Ok(())
 }
 

@@ -110,7 +110,8 @@ impl Layout for Records<'_> {
             }
             (false, _) => format!("no {kind} exists"),
         };
-        output::table(&header, entries.iter().map(row).collect(), &empty);
+        let projects = entries.iter().map(|it| it.envelope.project());
+        output::table_of_projects(&header, entries.iter().map(row).collect(), projects, &empty);
         Ok(())
     }
 }

@@ -120,7 +120,9 @@ async fn sources(
     };
     let mut found: Vec<(_, Workload<Spec>)> = Vec::new();
     if !name.starts_with('@') && !named.as_ref().is_ok_and(is_other) {
-        let endpoint = match client.record::<Endpoint>(name).await {
+        // Another project's endpoint must not hide the caller's own job.
+        let asker = if named.is_ok() { client.probing() } else { client.clone() };
+        let endpoint = match asker.record::<Endpoint>(name).await {
             Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => None,
             endpoint => Some(endpoint?),
         };

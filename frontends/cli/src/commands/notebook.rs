@@ -110,7 +110,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     let url = http::url(&access, &client).await?.ok_or_else(|| {
         CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
     })?;
-    let (former, expected) = match client.record::<Kind>(name.as_str()).await {
+    let (former, expected) = match client.probing().record::<Kind>(name.as_str()).await {
         Ok(found) => (found.spec, Expected::Revision(found.revision)),
         Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Expected::Absent),
         Err(error) => return Err(error.into()),

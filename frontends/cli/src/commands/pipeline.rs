@@ -408,8 +408,9 @@ async fn find_run(client: &ClusterClient, name: &str) -> Result<RecordOf<Pipelin
 async fn list(global: &Global) -> Result<()> {
     let client = Reader::find(global).await?;
     let query = Query { kinds: vec![KIND_PIPELINE.into()], ..Query::default() };
-    let mut all = Vec::new();
+    let (mut all, mut projects) = (Vec::new(), Vec::new());
     for listed in client.query_all::<RecordOf<Pipeline>>(query).await? {
+        projects.push(listed.record.project().to_owned());
         let RecordOf::<Pipeline> { id, name, spec, status, revision, .. } = listed.record;
         // With `Equal` it would be a name, which several projects can have.
         let own = Condition::new("pipeline", Operator::In, vec![id]);
@@ -422,7 +423,15 @@ async fn list(global: &Global) -> Result<()> {
     }
     let row = |it: &Value| cells(it, &["pipeline", "steps", "saved_ms", "last_run", "last_state"]);
     let empty = "no pipelines yet; `cluster pipeline run pipeline.toml` saves and runs one";
-    output::list(global, &all, &["pipeline", "steps", "saved", "last run", "state"], row, empty);
+    let header = ["pipeline", "steps", "saved", "last run", "state"];
+    output::list_of_projects(
+        global,
+        &all,
+        &header,
+        row,
+        projects.iter().map(String::as_str),
+        empty,
+    );
     Ok(())
 }
 
@@ -443,11 +452,12 @@ async fn list_runs(global: &Global, pipeline: Option<&str>) -> Result<()> {
         let reason = pipeline::text(&it["reason"]);
         [cells(it, &["run", "pipeline", "started_ms", "state"]), vec![reason]].concat()
     };
-    output::list(
+    output::list_of_projects(
         global,
         &all,
         &["run", "pipeline", "started", "state", "reason"],
         row,
+        found.iter().map(|it| it.envelope.project()),
         "no runs yet",
     );
     if all.len() == RUNS_SHOWN as usize && !global.json {

@@ -162,7 +162,7 @@ pub async fn alias(global: &Global, args: &Alias) -> Result<()> {
 /// `cluster model-group NAME`.
 pub async fn group(global: &Global, args: &Group) -> Result<()> {
     let client = connect(global).await?;
-    let (mut spec, expected) = match client.group_of(&args.name).await? {
+    let (mut spec, expected) = match client.probing().group_of(&args.name).await? {
         Some(known) => (known.spec, Expected::Revision(known.revision)),
         None => (ModelGroupSpec::default(), Expected::Absent),
     };

@@ -148,7 +148,8 @@ impl Layout for RunTable {
                 "no runs: start one with `cluster submit` or `cluster run`, or log one with MLflow"
             }
         };
-        output::table(&header, entries.iter().map(row).collect(), empty);
+        let projects = entries.iter().map(|it| it.envelope.project());
+        output::table_of_projects(&header, entries.iter().map(row).collect(), projects, empty);
         Ok(())
     }
 }
@@ -281,7 +282,9 @@ impl Layout for ExperimentTable {
             vec![entry.cell("title"), id, entry.cell("user"), created, tags]
         };
         let header = ["name", "id", "user", "created", "tags"];
-        output::table(&header, entries.iter().map(row).collect(), "no experiments match");
+        let (rows, projects) =
+            (entries.iter().map(row).collect(), entries.iter().map(|it| it.envelope.project()));
+        output::table_of_projects(&header, rows, projects, "no experiments match");
         Ok(())
     }
 }

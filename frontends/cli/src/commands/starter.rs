@@ -117,7 +117,7 @@ pub async fn list<K: Kind>(
         }
         cells
     });
-    output::table(header, rows.collect(), empty);
+    output::table_of_projects(header, rows.collect(), all.iter().map(|it| it.project()), empty);
     Ok(())
 }
 

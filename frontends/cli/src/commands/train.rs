@@ -181,7 +181,7 @@ impl<'a> Plan<'a> {
 
     /// Returns an error if the run would replace other work that has the same name.
     async fn check_name(&self, client: &ClusterClient) -> Result<()> {
-        let name = self.name.as_str();
+        let (name, client) = (self.name.as_str(), client.probing());
         let taken = |what: &str, other: &str| {
             let text =
                 format!("the cluster has {what} named `{name}`: choose another --name{other}");

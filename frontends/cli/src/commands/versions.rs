@@ -163,7 +163,7 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
             rows.iter_mut().for_each(|row| drop(row.remove(column)));
         }
     }
-    output::table(&header, rows, empty);
+    output::table_of_projects(&header, rows, versions.iter().map(|it| it.project()), empty);
 }
 
 async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {

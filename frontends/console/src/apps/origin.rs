@@ -5,15 +5,17 @@ use api::spec::command::KIND_COMMAND;
 use axum::extract::Request;
 use coordinator_core::Records;
 use coordinator_core::kinds::team::is_strict;
-use coordinator_core::rights::{are_on, project_of};
+use coordinator_core::rights::project_of;
 
 use crate::guard;
 use crate::visit::ConsoleOptions;
 
 /// Browsers resolve all names that end with it themselves.
 const LOCALHOST: &str = ".localhost";
-/// Of the digest at the end of a label.
-const DIGITS: usize = 8;
+/// Of the digest at the end of a label: too many for a project to find a name with the label of another's app.
+const DIGITS: usize = 32;
+/// What is left for the name in the 63 characters of a label.
+const NAME_CHARS: usize = 62 - DIGITS;
 
 /// Where a request for an app belongs.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,12 +40,11 @@ pub(super) fn of(
     let (url, host) = (options.apps.url.as_str(), guard::host(request));
     let own = guard::name_of(host).unwrap_or_default();
     let is_local = ["localhost", "127.0.0.1", "::1"].contains(&&*own) || own.ends_with(LOCALHOST);
-    // Other programs have no origins, and few of them resolve such names. No certificate can name them all.
-    let can_follow = request.headers().contains_key("sec-fetch-site") && !options.is_encrypted;
-    let (is_strict, is_wanted) = (is_strict(records), are_on(records) && can_follow);
+    // Not every client resolves such names, so plain roles keep the addresses of earlier releases.
+    let is_strict = is_strict(records);
     let pattern = if url.contains('*') {
         url.to_owned()
-    } else if is_local && (is_strict || is_wanted || is_of_app(url, host)) {
+    } else if is_local && (is_strict || is_of_app(url, host)) {
         let port = host.rsplit_once(':').filter(|_| !host.ends_with(']'));
         let port = port.map(|(_, port)| format!(":{port}")).unwrap_or_default();
         format!("{}://*{LOCALHOST}{port}", scheme(options))
@@ -85,7 +86,11 @@ fn label(name: &str, project: &str) -> String {
     let digest = store::derive_secret(&Secret::new(project), &format!("origin of {name}"));
     // Browsers decode labels that begin with `xn--`.
     let words = Vec::from_iter(name.split('-').filter(|word| !word.is_empty())).join("-");
-    format!("{}-{:.DIGITS$}", format!("{words:.54}").trim_end_matches('-'), digest.reveal())
+    format!(
+        "{}-{:.DIGITS$}",
+        format!("{words:.NAME_CHARS$}").trim_end_matches('-'),
+        digest.reveal()
+    )
 }
 
 #[cfg(test)]
@@ -104,6 +109,7 @@ mod tests {
             assert!(is_of_app("", &format!("{label}.localhost:7085")), "{label}");
             assert_eq!(all.iter().filter(|it| *it == label).count(), 1);
         }
+        assert_eq!(all[0].len(), "lab-".len() + 128 / 4);
         let url = "https://*.apps.example:7085";
         assert!(is_of_app(url, "a.apps.example:7085") && !is_of_app(url, "a.b.apps.example"));
         assert!(!is_of_app(url, "a.other.example") && !is_of_app("", "console.localhost"));

@@ -107,7 +107,7 @@ fn name_of(flow: &Name) -> Result<Name> {
 }
 
 async fn find(visit: &Visit, name: &Name) -> Result<Option<Workload<Spec>>> {
-    match visit.client.workload(KIND_WORKLOAD, name.as_str()).await {
+    match visit.client.probing().workload(KIND_WORKLOAD, name.as_str()).await {
         Err(ClientError::NotFound(_)) => Ok(None),
         Ok(found) if !matches!(&found.spec, Spec::Command(it) if it.module() == Some(MODULE)) => {
             Err(Problem::invalid(format!("the preview needs the name `{name}`: delete that run")))

@@ -181,7 +181,8 @@ impl Draft {
         let expected = requests::monitor::replaceable(&visit.client, &wanted.name).await;
         if !self.captures() {
             // Before the endpoint changes.
-            let former = visit.client.record::<Monitor>(wanted.name.as_str()).await.optional()?;
+            let former =
+                visit.client.probing().record::<Monitor>(wanted.name.as_str()).await.optional()?;
             if former.is_some() && expected == Expected::Absent {
                 return Err(Problem::invalid(format!(
                     "monitor `{}` already exists: choose another name",

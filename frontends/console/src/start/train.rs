@@ -243,7 +243,7 @@ impl Draft {
         coordinator_core::kinds::pipeline::check(&mut spec).map_err(Problem::invalid)?;
         // A second click finds the pipeline of the first.
         let mark = form.get(crate::visit::ONCE).map(|it| (FORM_TAG.to_owned(), it.to_owned()));
-        let saved = visit.client.record::<Pipeline>(name.as_str()).await.ok();
+        let saved = visit.client.probing().record::<Pipeline>(name.as_str()).await.ok();
         // Another user may take the name meanwhile.
         let expected = if saved.is_some() { Expected::Any } else { Expected::Absent };
         if mark.as_ref().zip(saved).is_none_or(|((tag, own), it)| it.tags.get(tag) != Some(own)) {

@@ -27,7 +27,14 @@ type Run = RecordOf<PipelineRun>;
 pub(super) async fn start(call: Call<'_>, endpoint: &str) -> Result<()> {
     let Call { api, caller, operation, request } = call;
     // The last step would replace its model.
-    if api.client.record::<Endpoint>(name_of(endpoint)?.as_str()).await.optional()?.is_some() {
+    if api
+        .client
+        .probing()
+        .record::<Endpoint>(name_of(endpoint)?.as_str())
+        .await
+        .optional()?
+        .is_some()
+    {
         let text = format!("The endpoint {endpoint} exists already: choose another EndpointName.");
         return Err(ApiError::validation(text));
     }

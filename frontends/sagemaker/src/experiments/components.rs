@@ -51,7 +51,7 @@ pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
 }
 
 async fn create(api: &Api, name: &str, request: &Value) -> Result<Run> {
-    if optional(runs::find(api, name).await)?.is_some() {
+    if optional(runs::find(&api.probing(), name).await)?.is_some() {
         return Err(taken(COMPONENT, name));
     }
     let mut log = changes(request, &Value::Null, None)?;

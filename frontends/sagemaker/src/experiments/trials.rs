@@ -91,7 +91,7 @@ pub(crate) async fn all(
     for (name, _) in catalog.all().filter(|(_, one)| experiment.is_none_or(|id| id == one.id)) {
         let group = default_group(name);
         if !all.contains_key(id_of(&group)?.as_str()) {
-            let found = optional(find(api, catalog, &group).await)?;
+            let found = optional(find(&api.probing(), catalog, &group).await)?;
             all.extend(found.map(|trial| (trial.id.clone(), trial)));
         }
     }
@@ -268,7 +268,7 @@ impl Assignment {
         }
         let mut trial = None;
         if let Some(name) = config["TrialName"].as_str() {
-            if optional(find_even_empty(api, &catalog, name).await)?.is_none() {
+            if optional(find_even_empty(&api.probing(), &catalog, name).await)?.is_none() {
                 let id = id.as_deref().unwrap_or(DEFAULT_EXPERIMENT);
                 let created = create(api, id, &json!({ "TrialName": name })).await;
                 created

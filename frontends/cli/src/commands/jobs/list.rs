@@ -133,7 +133,13 @@ impl Layout for Table {
             cells.extend([output::ago(row.created_ms), row.reason.clone()]);
             Ok(cells)
         };
-        output::table(&header, entries.iter().map(row).collect::<Result<_>>()?, "");
+        let rows = entries.iter().map(row).collect::<Result<_>>()?;
+        output::table_of_projects(
+            &header,
+            rows,
+            entries.iter().map(|it| it.envelope.project()),
+            "",
+        );
         Ok(())
     }
 }

@@ -14,7 +14,8 @@ use clap::Subcommand;
 use client::ClusterClient;
 use coordinator_core::kinds::team::{Bucket, Project, ProjectSpec, User, UserSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use super::{project, whole};
@@ -75,8 +76,15 @@ struct UserEntry {
     /// Absent: the user keeps the one from its first sign-in.
     #[serde(skip_serializing_if = "Option::is_none")]
     subject: Option<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "roles")]
     roles: BTreeMap<String, Role>,
+}
+
+/// Serde's own error would offer `administrator`, which is no role in a project.
+fn roles<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Role>, D::Error> {
+    let all = BTreeMap::<String, String>::deserialize(from)?.into_iter();
+    all.map(|(project, role)| Ok((project, role.parse::<Role>().map_err(D::Error::custom)?)))
+        .collect()
 }
 
 impl ProjectEntry {

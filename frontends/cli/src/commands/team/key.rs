@@ -121,7 +121,9 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
     let user = args.user.map(String::from).unwrap_or_default();
     let chosen = global.project.as_ref().map_or("", Name::as_str);
     let found = match &args.endpoint {
-        Some(name) => Some(client.in_project(chosen).record::<Endpoint>(name.as_str()).await),
+        Some(name) => {
+            Some(client.in_project(chosen).probing().record::<Endpoint>(name.as_str()).await)
+        }
         None => None,
     };
     let is_missing = matches!(found, Some(Err(ClientError::NotFound(_))));
