@@ -93,6 +93,9 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
     // Whoever may read a run can repeat it in another project.
     does(root, "rerun of-ann --name again");
+    let copy = record("command", "again")["spec"]["source"]["digest"].clone();
+    let own = api::spec::prefix::of_project("default");
+    assert!(copy.as_str().is_some_and(|it| it.starts_with(&own)), "it would go with `a`: {copy}");
 
     let import = |at: &Path, name: &str| {
         let many = format!("s3://cohort/projects/{name}/models");

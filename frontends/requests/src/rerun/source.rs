@@ -12,6 +12,7 @@ use api::config::StoreSection;
 use api::provenance::Git;
 use api::records::JobStatus;
 use api::spec::command::{CommandSpec, SourceId};
+use api::spec::prefix;
 use client::ClusterClient;
 use store::{Entry, Store, StoreError, Tree, save_source};
 
@@ -53,11 +54,14 @@ pub(super) async fn restore(
             tree => Ok((store, tree?)),
         }
     };
-    if let Some(id) = &spec.checkpoints {
-        read(id, "the checkpoints with which it began").await?;
+    let own = client.store_prefix().await?;
+    if let Some(id) = &mut spec.checkpoints {
+        let (store, tree) = read(id, "the checkpoints with which it began").await?;
+        make_own(store, id, &tree, &own).await?;
     }
-    if let Some(id) = &spec.source {
-        let (_, copy) = read(id, "the copy of its folder").await?;
+    if let Some(id) = &mut spec.source {
+        let (store, copy) = read(id, "the copy of its folder").await?;
+        make_own(store, id, &copy, &own).await?;
         // The original may be a rerun itself.
         let is_linked = |folder: &&Path| {
             copy.entries.iter().any(|(name, entry)| {
@@ -98,8 +102,7 @@ pub(super) async fn restore(
             *word = format!("./{name}");
         }
     }
-    let store = store.for_project(&client.store_prefix().await?);
-    spec.source = Some(with_links(&store, code, &folder).await?);
+    spec.source = Some(with_links(&store.for_project(&own), code, &folder).await?);
     *git = former;
     let (names, has_links) = (some_of(&changed), folder.is_dir());
     let text = match has_links {
@@ -166,14 +169,29 @@ async fn changed(code: &Tree, folder: &Path) -> Result<Vec<String>> {
     Ok(changed.map(|(name, _)| name.clone()).collect())
 }
 
+/// Copies a folder of another project, because it is deleted with that project. `own`: the prefix of the rerun's.
+async fn make_own(store: Store, id: &mut SourceId, tree: &Tree, own: &str) -> Result<()> {
+    if own.is_empty() || ["", own].contains(&prefix::split(&id.digest).0) {
+        return Ok(());
+    }
+    let (store, temporary) = (store.for_project(own), temporary_folder()?);
+    let copy = temporary.path().join("source");
+    tree.restore(&store, &copy, false).await?;
+    *id = save_source(&store, &copy, Tree::of_folder(&copy)?, |_| (), &mut |_| ()).await?;
+    Ok(())
+}
+
+fn temporary_folder() -> Result<tempfile::TempDir> {
+    tempfile::tempdir().map_err(|error| Error::internal("cannot create a temporary folder", error))
+}
+
 /// Stores the copy once more, with links to the data and the other files of the folder.
 async fn with_links(store: &Store, mut code: Tree, folder: &Path) -> Result<SourceId> {
     let above = code.entries.keys().flat_map(|name| Path::new(name).ancestors().skip(1));
     let folders: BTreeSet<String> = above.map(|path| path.to_string_lossy().into()).collect();
     code.entries
         .extend(folders.iter().filter(|it| !it.is_empty()).map(|it| (it.clone(), Entry::Folder)));
-    let temporary = tempfile::tempdir()
-        .map_err(|error| Error::internal("cannot create a temporary folder", error))?;
+    let temporary = temporary_folder()?;
     let copy = temporary.path().join("source");
     code.restore(store, &copy, false).await?;
     for inside in &folders {
