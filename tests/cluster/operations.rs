@@ -161,7 +161,9 @@ fn the_audit_log_is_followed_without_gaps_across_restarts() {
     let config = &coordinator(folder, 1, &ports, 0);
     let mut leader = start_coordinator(config);
     let add = |name: &str| drop(ask(config, &["project", "add", name]).expect_code(0));
-    let cursor = folder.join("cursor");
+    let cursor = folder.join("audit.one");
+    // Otherwise two cursors would share one temporary file.
+    fs::create_dir(folder.join("audit.partial")).expect("created");
     let with_cursor = ["audit", "--cursor", cursor.to_str().expect("UTF-8")];
     let numbers =
         |text: &str| Vec::from_iter(lines(text).iter().filter_map(|it| it["number"].as_u64()));

@@ -220,7 +220,7 @@ pub fn make_private_folder(folder: &Path) -> Result<()> {
 
 /// Writes a file atomically. Only its owner can read it.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
-    let temporary = path.with_extension("partial");
+    let temporary = path.with_added_extension("partial");
     let write = || {
         let mut options = fs::OpenOptions::new();
         let mut file =
