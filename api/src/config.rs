@@ -75,6 +75,13 @@ pub struct ClusterSection {
     pub offline: bool,
 }
 
+/// The folder beside a token's file that keeps the former tokens. Backups need them.
+pub fn former_tokens(token_file: &Path) -> PathBuf {
+    let mut folder = token_file.as_os_str().to_owned();
+    folder.push(".former");
+    folder.into()
+}
+
 impl Default for ClusterSection {
     fn default() -> Self {
         Self {
@@ -232,7 +239,8 @@ impl ClusterConfig {
         let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
         let all = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
         let all = all.into_iter().chain(&authority).chain(&of_google);
-        let all = all.chain([&store.gcs.credentials_file]);
+        let former = former_tokens(&cluster.token_file);
+        let all = all.chain([&store.gcs.credentials_file, &former]);
         // An empty path is an error.
         let all = all.filter_map(|path| std::path::absolute(path).ok());
         all.filter(|path| path.parent().is_some()).collect()

@@ -33,7 +33,10 @@ use crate::leader::term::TermOptions;
 use crate::logs::log_stream::LogSources;
 use crate::prometheus::Numbers;
 use crate::queues::Queues;
-use crate::raft_node::{FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus};
+use crate::raft_node::{
+    FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus, StartError,
+    is_token_retired,
+};
 use crate::rpc::forward::Forwarder;
 use crate::rpc::peers::{Peers, no_majority};
 use crate::rpc::server::{Services, refuse_all};
@@ -101,6 +104,10 @@ impl Coordinator {
         let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
+        // Before any port is open. Coordinators that were given theirs start together, and would wait for each other.
+        if listener.is_none() && is_token_retired(&config, &keys.token()).await {
+            return Err(CoordinatorError::RetiredToken);
+        }
         // Both ports stay open while the disk is full.
         let (listener, address) = bind(&config, listener)?;
         let listener = || {
@@ -533,8 +540,10 @@ fn start_raft(
 ) -> Result<(RaftHandle, RaftService), CoordinatorError> {
     let options = raft_options(config, keys)?;
     let dir = options.dir.clone();
-    RaftNode::start(options)
-        .map_err(|error| CoordinatorError::Raft { dir, source: Box::new(error) })
+    RaftNode::start(options).map_err(|error| match error {
+        StartError::RetiredToken => CoordinatorError::RetiredToken,
+        error => CoordinatorError::Raft { dir, source: Box::new(error) },
+    })
 }
 
 fn raft_options(

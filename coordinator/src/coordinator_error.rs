@@ -36,6 +36,9 @@ pub enum CoordinatorError {
     /// The token is not valid.
     #[error("the cluster token is empty or not printable ASCII: check `cluster.token_file`")]
     Token,
+    /// The token is no longer accepted.
+    #[error("{}", crate::raft_node::TOKEN_RETIRED)]
+    RetiredToken,
     /// The certificates cannot be used.
     #[error(transparent)]
     Connect(#[from] ConnectError),
@@ -87,6 +90,7 @@ impl CoordinatorError {
     pub fn exit_class(&self) -> ExitClass {
         match self {
             Self::Config(_) | Self::Token | Self::Connect(_) => ExitClass::Usage,
+            Self::RetiredToken => ExitClass::Denied,
             Self::PortInUse { .. } | Self::Listen { .. } => ExitClass::Unavailable,
             Self::Store { source, .. } => match **source {
                 StoreError::Denied { .. } => ExitClass::Denied,

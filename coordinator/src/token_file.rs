@@ -1,20 +1,27 @@
-//! Keeps the token in this coordinator's file current, because it starts again with that one.
+//! Keeps the token in this coordinator's file current, because it starts again with that one. The former tokens stay
+//! beside it, because a backup needs the token of its time.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::Secret;
+use api::config::former_tokens;
 use api::protocol::connect::read_token;
 use store::signing::number_in_use;
 use store::{SigningKeys, derive_secret};
 use tracing::{info, warn};
 
-/// Tells tokens apart, and gives nothing of them away.
-pub(crate) fn token_id(token: &Secret) -> String {
-    derive_secret(token, "the id of the token").reveal().chars().take(16).collect()
+/// Tells tokens apart, and gives nothing of them away. Backups store it.
+pub fn token_id(token: &Secret) -> String {
+    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
+}
+
+/// Where the former token with this id is kept.
+pub fn former_token_file(token_file: &Path, id: &str) -> PathBuf {
+    former_tokens(token_file).join(id)
 }
 
 /// The id of the token in a file. It is never empty.
@@ -31,7 +38,9 @@ pub(crate) async fn follow(keys: SigningKeys, path: PathBuf) {
         let is_former = |token: Secret| tokens[..in_use].iter().any(|it| it.secret == token);
         if in_use > 0 && read_token(&path).is_ok_and(is_former) {
             let file = path.display();
-            match replace_token(&path, &tokens[in_use].secret) {
+            // It may have been down during several renewals.
+            let former = tokens[..in_use].iter().map(|it| it.secret.clone());
+            match replace_token(&path, &tokens[in_use].secret, former) {
                 Ok(()) => info!(%file, "saved the new token"),
                 Err(error) => {
                     warn!(%file, %error, "cannot save the new token: copy it there before the former one is retired");
@@ -47,20 +56,47 @@ pub(crate) async fn follow(keys: SigningKeys, path: PathBuf) {
     }
 }
 
-/// Writes a token in one step. A file that exists keeps its owner and its mode; a new one is private.
+/// Writes a token in one step. First it keeps the `former` ones, and that in the file. A file that exists keeps its owner
+/// and its mode; a new one is private.
 ///
 /// # Errors
 /// If its folder cannot be written to.
-pub fn replace_token(path: &Path, token: &Secret) -> io::Result<()> {
+pub fn replace_token(
+    path: &Path,
+    token: &Secret,
+    former: impl IntoIterator<Item = Secret>,
+) -> io::Result<()> {
+    let found = fs::metadata(path).ok();
+    let (found, folder) = (found.as_ref(), former_tokens(path));
+    match DirBuilder::new().mode(0o700).create(&folder) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => {
+            created?;
+            chown(&folder, found.map(Metadata::uid), found.map(Metadata::gid))?;
+        }
+    }
+    for former in former.into_iter().chain(read_token(path).ok()).filter(|it| it != token) {
+        write(&former_token_file(path, &token_id(&former)), &former, found, None)?;
+    }
+    write(path, token, found, found.map(Metadata::permissions))
+}
+
+/// Without `mode`, the file is private.
+fn write(
+    path: &Path,
+    token: &Secret,
+    owner: Option<&Metadata>,
+    mode: Option<Permissions>,
+) -> io::Result<()> {
     let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
     // Several coordinators can share the file.
     let partial = path.with_extension(store::nonce());
     let write = || {
         let mut file =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
-        if let Ok(former) = fs::metadata(&path) {
-            fchown(&file, Some(former.uid()), Some(former.gid()))?;
-            file.set_permissions(former.permissions())?;
+        fchown(&file, owner.map(Metadata::uid), owner.map(Metadata::gid))?;
+        if let Some(mode) = mode {
+            file.set_permissions(mode)?;
         }
         writeln!(file, "{}", token.reveal())?;
         file.sync_all()?;

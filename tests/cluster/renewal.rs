@@ -1,6 +1,7 @@
 //! The token and the signing keys are replaced while the cluster runs, and a coordinator that is cut off stops trusting keys.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -55,6 +56,8 @@ struct Hosts<'a> {
     http: Vec<String>,
     /// Further lines of `[coordinator]`.
     settings: &'a str,
+    /// Further sections.
+    more: String,
 }
 
 impl<'a> Hosts<'a> {
@@ -62,7 +65,7 @@ impl<'a> Hosts<'a> {
         make_certificates(folder);
         let ports = free_ports(2 * count);
         let http = ports[count..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        Self { folder, ports: ports[..count].to_vec(), http, settings }
+        Self { folder, ports: ports[..count].to_vec(), http, settings, more: String::new() }
     }
 
     fn file(&self, host: &str, name: &str) -> PathBuf {
@@ -84,7 +87,7 @@ impl<'a> Hosts<'a> {
     /// The cluster.toml of a host that gets the first token.
     fn config(&self, host: &str, node: usize) -> PathBuf {
         self.give(host, FILES);
-        let http = format!("[http]\nlisten = \"{}\"\n", self.http[node - 1]);
+        let http = format!("[http]\nlisten = \"{}\"\n{}", self.http[node - 1], self.more);
         let path = write_config(self.folder, host, node, ("127.0.0.1", &self.ports), &http);
         let mut text = fs::read_to_string(&path).expect("readable");
         for file in FILES {
@@ -261,8 +264,8 @@ fn the_token_the_signing_key_and_a_certificate_are_replaced_while_a_job_trains_a
     assert_eq!([hosts.answers(&token), hosts.answers(&key)], [[200; 3]; 2]);
     assert_eq!([in_s3(&former_key), in_s3(forged.reveal())], ["403", "403"]);
     assert_eq!(does(&root, "--json key list", 0).stdout.lines().count(), 1);
-    says(&does(&removed, "jobs", DENIED), "wrong cluster token");
-    worker(&removed, "w3").finish().expect_code(DENIED);
+    says(&does(&removed, "jobs", DENIED), "token was retired");
+    says(&worker(&removed, "w3").finish().expect_code(DENIED), "token was retired");
     worker(&stolen, "w1").finish().expect_code(DENIED);
     says(&does(&root, "audit --action retire", 0), "signing-key");
     run(Command::new("grep").args(["-rF", &token, "c1", "store"]).current_dir(folder))
@@ -304,7 +307,7 @@ fn keys_and_secrets_outlive_a_coordinator_that_is_down_a_restart_and_a_restore()
     eventually("the third", || (needs(&root, "token") == json!(["worker w1"])).then_some(()));
     does(&root, "token retire --force", 0);
     eventually("the worker's refusal", || {
-        ask(&root, &["audit"]).stdout.contains("wrong cluster token").then_some(())
+        ask(&root, &["audit"]).stdout.contains("token was retired").then_some(())
     });
     // It comes back as soon as it has the new token.
     fs::copy(hosts.file("admin", "token"), hosts.file("w1", "token")).expect("copied");
@@ -341,30 +344,85 @@ fn without_roles_the_variables_for_aws_hold_until_their_token_is_retired() {
             .map(|name| variables[name].as_str().expect("set"));
         list_buckets(url, id, secret)
     };
-    let former = variables();
-    does(dir, "token renew", 0);
+    let warnings = |expected: [bool; 2]| {
+        let told = ask(dir, &["doctor"]).stdout;
+        let texts = ["a former token is still accepted", "is also signing key 0"];
+        assert_eq!(texts.map(|it| told.contains(it)), expected, "{told}");
+    };
+    let (former, first) = (variables(), fs::read(dir.join("token")).expect("a token"));
+    let renewed = does(dir, "--json token renew", 0).last_json();
+    let kept = Path::new(renewed["former_token_file"].as_str().expect("a path"));
+    assert_eq!(fs::read(kept).expect("kept"), first);
+    assert_eq!(kept.metadata().expect("kept").mode() & 0o777, 0o600);
+    warnings([true, true]);
     let present = variables();
     assert_eq!([answer(&former), answer(&present)], ["200", "200"]);
     eventually("the worker", || (needs(dir, "token") == json!([])).then_some(()));
     does(dir, "token retire", 0);
     assert_eq!([answer(&former), answer(&present)], ["403", "200"]);
+    warnings([false, true]);
     does(dir, "run -- true", 0);
     cluster.stop();
+
+    fs::copy(kept, dir.join("token")).expect("copied");
+    says(&does(dir, "up --port 0", DENIED), "was retired: copy the cluster's present token");
 
     // The token is lost.
     fs::remove_file(dir.join("token")).expect("removed");
     let cluster = up(dir, &[]);
     says(&does(dir, "signing-key renew", CONFLICT), "does not open the signing keys");
+    says(&ask(dir, &["doctor"]), "does not open the signing keys");
     does(dir, "signing-key retire --force", 0);
     says(&does(dir, "token list", 0), "current");
     cluster.stop();
 }
 
 #[test]
+fn a_coordinator_that_has_missed_a_whole_renewal_does_not_run_with_the_retired_token() {
+    let folder = &*scratch();
+    let hosts = Hosts::new(folder, 3, "");
+    let (root, mut coordinators) = hosts.start();
+    coordinators.pop().expect("the third").stop();
+    wait_for_leader(&root);
+    let first = hosts.token("admin");
+    says(&does(&root, "token renew", 0), "token.former/");
+    does(&root, "token retire --force", 0);
+    eventually("the coordinators", || {
+        ["c1", "c2"].iter().all(|host| hosts.token(host) != first).then_some(())
+    });
+    let kept = Vec::from_iter(fs::read_dir(hosts.file("c2", "token.former")).expect("a folder"));
+    let [Ok(kept)] = &kept[..] else { panic!("{kept:?}") };
+    assert_eq!(fs::read_to_string(kept.path()).expect("kept").trim(), first);
+
+    let refused = hosts.coordinator(3).finish().expect_code(DENIED);
+    says(&refused, "was retired: copy the cluster's present token");
+    assert!(!refused.stderr.contains("is listening"), "{refused:?}");
+
+    // Nobody can tell it at its start, so it ends when somebody can.
+    coordinators.iter_mut().for_each(Running::kill);
+    let third = hosts.coordinator(3);
+    eventually("the third", || (hosts.answers(&first)[2] != 0).then_some(()));
+    let _second = hosts.coordinator(2);
+    says(&third.finish().expect_code(1), "was retired: copy the cluster's present token");
+
+    fs::copy(hosts.file("admin", "token"), hosts.file("c3", "token")).expect("copied");
+    let _third = hosts.coordinator(3);
+    wait_for_leader(&root);
+    assert_eq!(hosts.answers(&first), [0, 401, 401]);
+}
+
+#[test]
 fn a_coordinator_without_a_leader_stops_accepting_keys_until_it_has_one_again() {
     let folder = &*scratch();
-    let hosts = Hosts::new(folder, 3, "cut_off_after = \"3s\"\n");
+    let mut hosts = Hosts::new(folder, 3, "cut_off_after = \"3s\"\n");
+    // The second coordinator is down when keys of the store are asked for, and so stands for a server that must not be called.
+    hosts.more = format!(
+        "[store.s3]\nendpoint = \"http://{}\"\naccess_key_id = \"a\"\nsecret_access_key = \"b\"\n\
+         role = \"arn:aws:iam::123456789012:role/cohort\"\n",
+        hosts.http[1]
+    );
     let (root, mut coordinators) = hosts.start();
+    does(&root, &format!("certs --output {} --workers w1", folder.join("tls").display()), 0);
     let key = new_key(&root);
     // There is no such endpoint, which only those are told who are let in.
     let answer = |secret: &str| {
@@ -377,6 +435,9 @@ fn a_coordinator_without_a_leader_stops_accepting_keys_until_it_has_one_again() 
     let (_, text) = eventually("the limit", || Some(answer(&key)).filter(|it| it.0 != 404));
     assert!(text.contains("coordinator.cut_off_after"), "{text}");
     assert_eq!((answer(&hosts.token("admin")).0, hosts.answers(&key)[0]), (404, 200));
+    let own = fs::read_to_string(folder.join("tls/worker-w1.token")).expect("its key");
+    let (code, text) = http(&hosts.http[0], "POST /store-keys", &bearer(own.trim()), b"");
+    assert!(code == 503 && text.contains("coordinator.cut_off_after"), "{code} {text}");
     let _second = hosts.coordinator(2);
     eventually("a leader", || (answer(&key).0 == 404).then_some(()));
 }

@@ -39,14 +39,9 @@ pub struct CoordinatorSection {
     /// of their own, on a worker if there is one. "0B": half of the memory of that host.
     pub task_memory: ByteSize,
     /// With roles on, a coordinator that has had no leader for so long refuses users' keys and sessions, also for
-    /// endpoints: it cannot know whether they were revoked. "0s": it never does.
-    #[serde(skip_serializing_if = "is_usual_cut_off")]
-    pub cut_off_after: Span,
-}
-
-/// Joining hosts of earlier releases get these settings, and refuse one that they do not know.
-fn is_usual_cut_off(span: &Span) -> bool {
-    *span == CoordinatorSection::default().cut_off_after
+    /// endpoints: it cannot know whether they were revoked. "0s": it never does. Default: "5m" with strict roles, else "0s".
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cut_off_after: Option<Span>,
 }
 
 /// One coordinator's id and address.
@@ -80,7 +75,7 @@ impl Default for CoordinatorSection {
             retention: Span::seconds(0),
             archive_after: Span::seconds(300),
             task_memory: ByteSize(0),
-            cut_off_after: Span::seconds(300),
+            cut_off_after: None,
         }
     }
 }

@@ -52,6 +52,9 @@ pub(super) enum Fatal {
     /// A peer knows that this node is no longer a member.
     #[error("it was removed")]
     Removed,
+    /// The records say that its newest token was retired.
+    #[error("{}", super::TOKEN_RETIRED)]
+    RetiredToken,
     /// A committed entry names members that cannot be read.
     #[error("log entry {index} changes the members: run the version of `cluster` that wrote it")]
     MembershipChange { index: u64 },
@@ -118,7 +121,7 @@ pub(super) struct Driver {
 impl Driver {
     pub(super) fn new(parts: DriverParts) -> Self {
         let applied = parts.raw.store().snapshot_position();
-        let mut driver = Self {
+        Self {
             parts,
             applied,
             pending: BTreeMap::new(),
@@ -130,22 +133,23 @@ impl Driver {
             asked: 0,
             confirmed: 0,
             keys_version: 0,
-        };
-        driver.load_keys();
-        driver
+        }
     }
 
     /// Returns whether the record of the keys has changed.
-    fn load_keys(&mut self) -> bool {
+    pub(super) fn load_keys(&mut self) -> Result<bool, Fatal> {
         let shared = &self.parts.shared;
         let records = shared.records.read().unwrap_or_else(PoisonError::into_inner);
         let stored = super::stored_keys(&records).filter(|it| it.version != self.keys_version);
-        let Some(stored) = stored else { return false };
+        let Some(stored) = stored else { return Ok(false) };
+        if shared.keys.are_retired_by(&stored.json) {
+            return Err(Fatal::RetiredToken);
+        }
         self.keys_version = stored.version;
         if !shared.keys.load(&stored.json) {
             tracing::error!("{}", super::KEYS_LOCKED);
         }
-        true
+        Ok(true)
     }
 
     /// Runs until it is asked to stop.
@@ -363,7 +367,7 @@ impl Driver {
         self.received = None;
         // With a snapshot, the next start has the keys before it answers anybody.
         let is_newer = self.applied.index > self.parts.raw.store().snapshot_position().index;
-        self.needs_snapshot |= self.load_keys() && is_newer;
+        self.needs_snapshot |= self.load_keys()? && is_newer;
         self.compact()?;
         self.publish();
         Ok(())

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use api::config::Member;
 use api::lock;
 use api::{Address, NodeId};
+use coordinator_core::kinds::team;
 use coordinator_core::members::{KIND_MEMBERS, Members};
 use coordinator_core::records::Archive;
 use coordinator_core::transaction::TRANSACTION_BYTES_MAX;
@@ -165,7 +166,7 @@ pub(super) struct Shared {
     /// When it last was or heard a leader, or else started.
     pub(super) led: Mutex<Instant>,
     /// See [`RaftHandle::is_cut_off`].
-    pub(super) cut_off_after: Duration,
+    pub(super) cut_off_after: Option<Duration>,
     /// The members in cluster.toml.
     pub(super) configured: Vec<Member>,
     /// The addresses that peers have named as their own.
@@ -352,9 +353,9 @@ impl RaftHandle {
 
     /// Whether it has had no leader for longer than `coordinator.cut_off_after`.
     pub(crate) fn is_cut_off(&self) -> bool {
-        let limit = self.shared.cut_off_after;
-        let is_late = !limit.is_zero() && lock(&self.shared.led).elapsed() > limit;
-        is_late && self.status().voters != 1
+        let alone = lock(&self.shared.led).elapsed();
+        let is_strict = || team::is_strict(&self.records());
+        self.status().voters != 1 && is_too_long(alone, self.shared.cut_off_after, is_strict)
     }
 
     /// The coordinators, as far as this node knows.
@@ -448,5 +449,33 @@ impl RaftHandle {
 impl fmt::Debug for RaftHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RaftHandle").field("status", &self.status()).finish_non_exhaustive()
+    }
+}
+
+/// Whether a coordinator that has had no leader for so long refuses keys. Earlier releases had no limit, so the default holds only
+/// with strict roles.
+fn is_too_long(alone: Duration, limit: Option<Duration>, is_strict: impl Fn() -> bool) -> bool {
+    const STRICT_LIMIT: Duration = Duration::from_secs(300);
+    match limit {
+        Some(limit) => !limit.is_zero() && alone > limit,
+        None => alone > STRICT_LIMIT && is_strict(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_a_setting_only_strict_roles_limit_the_time_without_a_leader() {
+        for (alone, limit, expected) in [
+            (299, None, [false, false]),
+            (301, None, [false, true]),
+            (4, Some(3), [true, true]),
+            (301, Some(0), [false, false]),
+        ] {
+            let (alone, limit) = (Duration::from_secs(alone), limit.map(Duration::from_secs));
+            assert_eq!([false, true].map(|it| is_too_long(alone, limit, || it)), expected);
+        }
     }
 }

@@ -10,6 +10,10 @@ pub(crate) const KEYS_LOCKED: &str = "the token in cluster.token_file does not o
      stored secrets do not work: put the cluster's present token there, or after a restore that of the backup, and start \
      the coordinator again; if it is lost, give them up with `cluster signing-key retire --force`";
 
+/// Why a coordinator does not run with a retired token: it would take its holders for administrators.
+pub(crate) const TOKEN_RETIRED: &str = "the token in cluster.token_file was retired: copy the cluster's present token there, \
+     and start the coordinator again";
+
 /// Replaces the record.
 pub(crate) fn store_keys(json: Vec<u8>) -> Transaction {
     let writes = vec![Write::Put { key: RecordKey::new(KIND, ID), json }];

@@ -46,6 +46,9 @@ pub enum StartError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Connect(#[from] api::protocol::connect::ConnectError),
+    /// The records say that its token was retired.
+    #[error("{}", super::TOKEN_RETIRED)]
+    RetiredToken,
     /// raft-rs refuses the stored state.
     #[error("the stored Raft state is not valid: {0}")]
     Raft(#[from] raft::Error),
@@ -88,13 +91,14 @@ impl RaftNode {
         let transport = Transport::new(options.clone(), Arc::clone(&shared), identity, runtime);
         let service = RaftService::new(Arc::clone(&shared), &options);
         let handle = RaftHandle::new(Arc::clone(&shared));
-        let driver = Driver::new(DriverParts {
+        let mut driver = Driver::new(DriverParts {
             options,
             raw,
             shared: Arc::clone(&shared),
             transport,
             inputs,
         });
+        driver.load_keys().map_err(|_| StartError::RetiredToken)?;
         std::thread::Builder::new()
             .name("raft".into())
             .spawn(move || supervise(driver, &shared))
@@ -124,7 +128,7 @@ fn share(
         configured,
         keys: options.keys.clone(),
         led: Mutex::new(std::time::Instant::now()),
-        cut_off_after: options.section.cut_off_after.0,
+        cut_off_after: options.section.cut_off_after.map(|span| span.0),
         announced: Mutex::default(),
         asked: AtomicU64::new(0),
         confirmed: watch::Sender::new(0),

@@ -189,11 +189,7 @@ impl Raft for RaftService {
     ) -> Result<Response<RaftAck>, Status> {
         let shown = request.metadata().get(TOKEN_KEY).ok_or_else(|| refused("no cluster token"))?;
         let shown = shown.as_bytes().to_vec();
-        let check_token = || match self.token.accepts(&shown) {
-            true => Ok(()),
-            false => Err(refused("wrong cluster token")),
-        };
-        check_token()?;
+        self.token.check(&shown)?;
         let identity = request.metadata().get(FOLDER_KEY).and_then(|value| value.to_str().ok());
         let identity: u64 = identity
             .and_then(|text| text.parse().ok())
@@ -211,7 +207,7 @@ impl Raft for RaftService {
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
             // It can be retired while the stream is open.
-            check_token()?;
+            self.token.check(&shown)?;
             self.check_envelope(&frame, identity, &sender)?;
             // It only asks whether its sender was removed.
             if frame.message.is_empty() {

@@ -7,19 +7,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::NodeId;
+use api::config::ClusterConfig;
 use api::pb::RaftFrame;
 use api::pb::raft_client::RaftClient;
 use api::protocol::connect::{TOKEN_KEY, endpoint, token_metadata};
-use tokio::time::Instant;
+use api::{NodeId, Secret};
+use futures::future::join_all;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use super::handle::Shared;
+use super::TOKEN_RETIRED;
+use super::handle::{RaftHandle, Shared};
 use super::options::RaftOptions;
 use super::outbox::Outbox;
 use super::service::{FOLDER_KEY, FRAME_BYTES_MAX, SENDER_KEY, Sender};
+use crate::rpc::token::is_retired;
 
 /// Pause after the first failure.
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -27,6 +31,28 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// After a stream that lasted this long, the next pause is short again.
 const HEALTHY: Duration = Duration::from_secs(1);
+
+/// How long a coordinator that starts waits for the others to check its token.
+const CHECK_WAIT: Duration = Duration::from_secs(1);
+
+/// Asks the other coordinators, with a stream that has no message. One that was down cannot know it from its own records.
+pub(crate) async fn is_token_retired(config: &ClusterConfig, token: &Secret) -> bool {
+    let mut asked = Vec::new();
+    for member in &config.coordinator.members {
+        if member.node == config.coordinator.node {
+            continue;
+        }
+        asked.push(timeout(CHECK_WAIT, async move {
+            let endpoint = endpoint(&member.address, &config.tls).ok()?;
+            let mut client = RaftClient::new(endpoint.connect().await.ok()?);
+            let mut request = Request::new(futures::stream::empty::<RaftFrame>());
+            request.metadata_mut().insert(TOKEN_KEY, token_metadata(token)?);
+            client.step(request).await.err()
+        }));
+    }
+    let answers = join_all(asked).await;
+    answers.iter().flatten().flatten().any(is_retired)
+}
 
 /// The connections to all peers. Each opens with the first message, and ends when it is dropped.
 pub(super) struct Transport {
@@ -129,7 +155,8 @@ impl Peer {
         let mut client = RaftClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
         // A peer that was down during a renewal knows only a former token, and learns the new one from this stream.
         let tokens = options.keys.tokens();
-        let token = (tokens.iter().cycle().nth(refusals % tokens.len().max(1)))
+        let shown = tokens.get(refusals % tokens.len().max(1));
+        let token = shown
             .and_then(token_metadata)
             .ok_or_else(|| Status::internal("the cluster token cannot be sent"))?;
         let mut request = Request::new(self.frames());
@@ -137,8 +164,12 @@ impl Peer {
         request.metadata_mut().insert(FOLDER_KEY, (*identity).into());
         let sender = serde_json::to_vec(&Sender::of(shared, self.from)).unwrap_or_default();
         request.metadata_mut().insert_bin(SENDER_KEY, MetadataValue::from_bytes(&sender));
-        client.step(request).await?;
-        Ok(())
+        let ended = client.step(request).await;
+        // It has missed the whole renewal, and no peer can tell it the new token any more.
+        if ended.as_ref().is_err_and(is_retired) && shown == options.keys.tokens().first() {
+            RaftHandle::new(Arc::clone(shared)).fail(TOKEN_RETIRED.to_owned());
+        }
+        ended.map(drop)
     }
 
     fn frames(&self) -> impl futures::Stream<Item = RaftFrame> + Send + 'static {

@@ -141,15 +141,16 @@ impl EnrolmentService {
             }
             Some(_) => {
                 return Err(Status::already_exists(format!(
-                    "worker `{name}` has an identity already: choose another --name, or run `cluster revoke {name}`"
+                    "worker `{name}` has an identity already: choose another --name, or run `cluster revoke {name}` and invite it again"
                 )));
             }
             None => {}
         }
+        let id = invitation.id.clone();
         let issued = certificates.nth(self.count(invitation).await? as usize);
         let certificate = issued.as_ref().map(|it| it.hash.clone()).unwrap_or_default();
         let present = Hashes { key: request.key_hash.clone(), certificate };
-        let spec = json!(IdentitySpec { present, ..IdentitySpec::default() });
+        let spec = json!(IdentitySpec { present, invitation: Some(id), ..IdentitySpec::default() });
         let apply = Apply::new(WorkerIdentity::NAME, name, spec);
         self.execute(Command::Apply(Apply { expected: Expected::Absent, ..apply })).await?;
         Ok(issued)
@@ -176,7 +177,9 @@ impl EnrolmentService {
     }
 
     async fn invitation(&self, id: &str) -> Result<RecordOf<Invitation>, Status> {
-        self.get::<Invitation>(id).await?.ok_or_else(|| refuse("the invitation was deleted"))
+        self.get::<Invitation>(id).await?.ok_or_else(|| {
+            refuse("the invitation was deleted, or has ended because a worker was revoked")
+        })
     }
 
     async fn get<K: Kind>(&self, id: &str) -> Result<Option<RecordOf<K>>, Status> {

@@ -105,7 +105,7 @@ impl Entrance {
             None if Credential::parse(text).is_some() => Err(Status::unauthenticated(
                 "the key is damaged, retired or belongs to another cluster: `cluster login` takes another one",
             )),
-            None => Err(token::refused("wrong cluster token")),
+            None => Err(self.token.refusal(shown.as_bytes())),
         }
     }
 

@@ -2,10 +2,14 @@
 
 use api::protocol::connect::TOKEN_KEY;
 use store::SigningKeys;
+use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use crate::rpc::token_workers::TokenWorkers;
+
+/// gRPC metadata key of a refusal whose reason is a retired token.
+const RETIRED_KEY: &str = "cohort-token-retired";
 
 /// Refuses every call without the cluster token.
 #[derive(Clone)]
@@ -24,17 +28,34 @@ impl TokenCheck {
     pub(crate) fn accepts(&self, shown: &[u8]) -> bool {
         self.keys.is_token(shown)
     }
+
+    /// The same, with the reason.
+    pub(crate) fn check(&self, shown: &[u8]) -> Result<(), Status> {
+        if self.accepts(shown) { Ok(()) } else { Err(self.refusal(shown)) }
+    }
+
+    /// The answer to a token that is not accepted.
+    pub(crate) fn refusal(&self, shown: &[u8]) -> Status {
+        if !self.keys.is_retired_token(shown) {
+            return refused("wrong cluster token");
+        }
+        let mut status = refused("this cluster token was retired");
+        status.metadata_mut().insert(RETIRED_KEY, MetadataValue::from_static("1"));
+        status
+    }
 }
 
 impl Interceptor for TokenCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let shown = request.metadata().get(TOKEN_KEY);
-        match shown {
-            Some(shown) if self.accepts(shown.as_bytes()) => Ok(request),
-            Some(_) => Err(refused("wrong cluster token")),
-            None => Err(refused("no cluster token")),
-        }
+        let shown = request.metadata().get(TOKEN_KEY).ok_or_else(|| refused("no cluster token"))?;
+        self.check(shown.as_bytes())?;
+        Ok(request)
     }
+}
+
+/// Whether a coordinator has refused a token because it is retired.
+pub(crate) fn is_retired(status: &Status) -> bool {
+    status.metadata().contains_key(RETIRED_KEY)
 }
 
 /// The answer to a caller without the right token.

@@ -91,6 +91,10 @@ fn may_call(keys: &SigningKeys, caller: IpAddr, headers: &HeaderMap) -> Shown {
     match bearer(headers).map(is_right) {
         Some(true) => Ok(Proof::Token),
         _ if caller.to_canonical().is_loopback() => Ok(Proof::Named),
+        Some(false) if bearer(headers).is_some_and(|it| keys.is_retired_token(it.as_bytes())) => {
+            Err("the token in the request was retired: send the contents of the coordinator's \
+             token file (cluster.token_file), or a key")
+        }
         Some(false) => {
             Err("the token in the request is wrong: send the contents of the coordinator's \
              token file (cluster.token_file), or a key")

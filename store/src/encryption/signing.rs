@@ -50,6 +50,11 @@ fn accepted(versions: &[Version]) -> Vec<Secret> {
     versions.iter().rev().filter(|it| !it.is_retired).map(|it| it.secret.clone()).collect()
 }
 
+/// Shows that a token is retired to a coordinator that has only this one, and so cannot open the ring.
+fn retired_mark(token: &Secret) -> String {
+    derive_secret(token, "a retired token").reveal().to_owned()
+}
+
 impl Ring {
     /// Its stored form, which each accepted token opens. `None`: it is too long, or the system provides no random bytes.
     pub fn seal(&self) -> Option<Vec<u8>> {
@@ -57,7 +62,9 @@ impl Ring {
         // Not with the token itself: the leader opens whatever that has encrypted for a command.
         let seal = |token: &Secret| seal_secret(&derive_secret(token, RING), RING, &plain);
         let sealed: Vec<String> = accepted(&self.tokens).iter().map(seal).collect::<Option<_>>()?;
-        serde_json::to_vec(&serde_json::json!({ "sealed": sealed })).ok()
+        let retired = self.tokens.iter().filter(|it| it.is_retired);
+        let retired = Vec::from_iter(retired.map(|it| retired_mark(&it.secret)));
+        serde_json::to_vec(&serde_json::json!({ "sealed": sealed, "retired": retired })).ok()
     }
 
     fn open(stored: &[u8], token: &Secret) -> Option<Self> {
@@ -88,6 +95,13 @@ impl SigningKeys {
         ring.map(|ring| self.0.send_replace(ring)).is_some()
     }
 
+    /// Whether what [`Ring::seal`] has stored retires every token that is accepted here.
+    pub fn are_retired_by(&self, stored: &[u8]) -> bool {
+        let stored: serde_json::Value = serde_json::from_slice(stored).unwrap_or_default();
+        let Some(marks) = stored["retired"].as_array() else { return false };
+        self.tokens().iter().all(|token| marks.contains(&retired_mark(token).into()))
+    }
+
     /// Follows all of them.
     pub fn watch(&self) -> watch::Receiver<Ring> {
         self.0.subscribe()
@@ -111,9 +125,18 @@ impl SigningKeys {
 
     /// Whether this is an accepted token. The time does not depend on where it differs.
     pub fn is_token(&self, shown: &[u8]) -> bool {
+        self.has_token(shown, false)
+    }
+
+    /// Whether this is a token that was retired.
+    pub fn is_retired_token(&self, shown: &[u8]) -> bool {
+        self.has_token(shown, true)
+    }
+
+    fn has_token(&self, shown: &[u8], is_retired: bool) -> bool {
         let shown = blake3::hash(shown);
         let is_it = |it: &Version| blake3::hash(it.secret.reveal().as_bytes()) == shown;
-        self.0.borrow().tokens.iter().any(|it| !it.is_retired && is_it(it))
+        self.0.borrow().tokens.iter().any(|it| it.is_retired == is_retired && is_it(it))
     }
 
     /// The key that signs and encrypts now.
@@ -225,6 +248,9 @@ mod tests {
         assert!(of("first").load(&stored) && of("second").load(&stored));
         let stored = change(&keys, |ring| ring.tokens[0].is_retired = true);
         assert!(!keys.is_token(b"first") && !of("first").load(&stored));
+        assert!(keys.is_retired_token(b"first") && !keys.is_retired_token(b"second"));
+        let retired = ["first", "second", "other"].map(|it| of(it).are_retired_by(&stored));
+        assert_eq!(retired, [true, false, false]);
         let restarted = of("second");
         assert!(restarted.load(&stored));
         assert_eq!([restarted.token(), restarted.current()], ["second", "first"].map(Secret::new));

@@ -153,6 +153,10 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
         assert_eq!(s3(&keys, &format!("{url}/{key}"), more), status, "{key}");
     }
 
+    // Also our own model server shows its credentials to get keys.
+    does("signing-key renew");
+    assert!(does("signing-key list").stdout.contains("replicas small"));
+
     let key = fs::read_to_string(own.join("token")).expect("the worker's key");
     let asks = |key: &str| {
         let header = format!("authorization: Bearer {}\r\n", key.trim());

@@ -104,12 +104,32 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     let as_job = || run(command(&root, &["whoami"]).env("COHORT_KEY", &key));
     as_job().expect_code(0);
 
-    says(&does(&root, "revoke w1", 0), "can still join");
+    invite(&root, "unused", "invite --uses 1");
+    says(&does(&root, "revoke w1", 0), "ended 2 open invitations");
+    for invitation in ["open", "unused"] {
+        let again = join(folder, "again", invitation, "other").finish();
+        says(&again.expect_code(DENIED), "because a worker was revoked");
+    }
     says(&worker.finish().expect_code(DENIED), "was revoked");
     says(&as_job().expect_code(DENIED), "their worker was revoked");
     says(&join(folder, "w1", "open", "w1").finish().expect_code(DENIED), "was revoked");
     does(&root, "revoke w1", 3);
     says(&does(&root, "audit --action join", 0), "worker/w1");
+
+    // A mistyped name ends no invitation. Deleting an identity ends only its own, also after a renewal.
+    invite(&root, "own", "invite --uses 2");
+    invite(&root, "other", "invite --uses 1");
+    does(&root, "revoke w9", 3);
+    let _second = join(folder, "w2", "own", "w2");
+    eventually("its identity", || folder.join("w2/cluster.toml").exists().then_some(()));
+    does(
+        &root,
+        &format!("certs --output {} --workers w2 --renew", folder.join("tls").display()),
+        0,
+    );
+    does(&root, "delete w2 --kind worker-identity", 0);
+    let left = does(&root, "--json get invitation", 0).stdout;
+    assert!(left.lines().count() == 1 && left.contains(r#""uses":1"#), "{left}");
 }
 
 #[test]
@@ -125,7 +145,13 @@ fn an_invitation_admits_only_so_many_hosts() {
     says(&join(folder, "late", "token", "late").finish().expect_code(DENIED), "used up");
     first.stop();
 
+    // Scripts for earlier releases count on the token, unless roles are strict.
     does(&root, "roles on", 0);
+    invite(&root, "plain", "invite");
+    let plain = join(folder, "w4", "plain", "w4");
+    eventually("its settings", || folder.join("w4/cluster.toml").exists().then_some(()));
+    does(&folder.join("w4"), "user list", 0);
+    drop(plain);
     invite(&root, "two", "invite --uses 2");
     let mut hosts = Vec::from(["w1", "w2", "w3"].map(|name| join(folder, name, "two", name)));
     let refused = eventually("a refusal", || hosts.iter_mut().position(|it| !it.is_running()));

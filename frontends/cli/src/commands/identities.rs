@@ -51,7 +51,7 @@ pub async fn issue(global: &Global, args: &Certs) -> Result<()> {
             let spec = IdentitySpec {
                 present: Hashes { key: key.hash, certificate },
                 former,
-                project: None,
+                ..IdentitySpec::default()
             };
             // First, because a running worker may read these very files.
             client
@@ -103,19 +103,41 @@ pub(super) async fn remove(client: &ClusterClient, worker: &str) -> Result<bool>
 /// `cluster revoke WORKER`.
 pub async fn revoke(global: &Global, args: &WorkerName) -> Result<()> {
     let (worker, client) = (args.worker.parse::<Name>()?, connect(global).await?.in_project(""));
+    // First, or the host could join again at once. It may have seen any of them.
+    let ended = match client.record::<WorkerIdentity>(worker.as_str()).await {
+        Ok(_) => end_invitations(&client).await?,
+        // The revocation gives these errors, too, and the audit log notes its refusal.
+        Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
     if !remove(&client, worker.as_str()).await? {
         let text = format!("no worker `{worker}` has its own identity");
         return Err(CliError::from(ClientError::NotFound(text)).with_hint(
             "`cluster get worker-identity` lists them; to shut out a worker that has the token, use `cluster token renew`",
         ));
     }
-    let (text, document) = (format!("revoked worker `{worker}`"), json!({ "worker": worker }));
-    output::result(global, &document, &text);
-    for open in client.all::<Invitation>().await?.iter().filter(|it| it.spec.used < it.spec.uses) {
-        eprintln!(
-            "warning: a host that has `{0}` can still join: `cluster delete {0} --kind invitation` ends that",
-            open.id
+    let mut text = format!("revoked worker `{worker}`");
+    if !ended.is_empty() {
+        text += &format!(
+            "\nended {} with which it could have joined again; hosts that are yet to join need a new one from `cluster invite`",
+            api::count(ended.len(), "open invitation")
         );
     }
+    output::result(global, &json!({ "worker": worker, "ended_invitations": ended }), &text);
     Ok(())
+}
+
+/// Deletes the invitations that are not used up, and returns their ids.
+async fn end_invitations(client: &ClusterClient) -> Result<Vec<String>> {
+    let mut ended = Vec::new();
+    let all = client.all::<Invitation>().await?;
+    for open in all.into_iter().filter(|it| it.spec.used < it.spec.uses) {
+        match client.delete(Invitation::NAME, &open.id).await {
+            Ok(_) => ended.push(open.id),
+            // It has just expired.
+            Err(ClientError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(ended)
 }

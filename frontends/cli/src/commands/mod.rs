@@ -342,7 +342,8 @@ pub enum Command {
     Certs(args::Certs),
     /// Print an invitation with which other hosts can join the cluster.
     Invite(args::Invite),
-    /// Revoke the certificate and the key of a worker. Its session ends at once, and its tasks start again elsewhere.
+    /// Revoke the certificate and the key of a worker, and end the open invitations. Its session ends at once, and its tasks
+    /// start again elsewhere.
     Revoke(args::WorkerName),
     /// Join a cluster with an invitation, and run a worker.
     Join(args::Join),

@@ -17,7 +17,8 @@ use crate::output;
 pub enum TokenCommand {
     /// List the tokens by number, with the hosts that still have a former one.
     List,
-    /// Make a new token, and save it here and on the coordinators. The former one works until it is retired.
+    /// Make a new token, and save it here and on the coordinators. The former one works until it is retired, and is kept
+    /// for older backups.
     Renew {
         /// Save it in this file [default: the token file of this host].
         #[arg(long, short, value_name = "FILE")]
@@ -78,19 +79,26 @@ fn row(one: &Numbered) -> Vec<String> {
 
 async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBuf>) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
-    let client = client.in_project("");
+    // Before a coordinator on this host replaces it.
+    let (former, client) = (access.token()?, client.in_project(""));
     let Answer { all, token, is_half_retired } =
         client.execute(&Command::Renewal { subject, step }).await?;
     let (noun, command) = (subject.noun(), subject.command());
     let number = all.iter().rfind(|it| it.state == State::Current).map_or(0, |it| it.number);
-    let mut saved = String::new();
+    let (mut saved, mut document) = (String::new(), json!({ "current": number, "all": all }));
     if let Some(token) = token {
         let file = file.unwrap_or_else(|| access.token_file.clone());
-        coordinator::replace_token(&file, &token).or_usage(format!(
+        let kept = coordinator::former_token_file(&file, &coordinator::token_id(&former));
+        coordinator::replace_token(&file, &token, [former]).or_usage(format!(
             "the token is renewed, but cannot be saved in `{}`; copy that of a coordinator, or renew it again with --output",
             file.display()
         ))?;
-        saved = format!(", and saved in `{}`", file.display());
+        saved = format!(
+            ", and saved in `{}`\nthe former one is in `{}`: keep it as long as the backups from its time",
+            file.display(),
+            kept.display()
+        );
+        document["former_token_file"] = json!(kept.to_string_lossy());
     }
     let text = match step {
         Step::List => None,
@@ -101,7 +109,7 @@ async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBu
         Step::Retire | Step::RetireAnyway => Some(format!("only {noun} {number} is accepted now")),
     };
     match text {
-        Some(text) => output::result(global, &json!({ "current": number, "all": all }), &text),
+        Some(text) => output::result(global, &document, &text),
         None => output::list(global, &all, &["number", "state", "since", "needed by"], row, ""),
     }
     let is_first_retired = all.first().is_some_and(|it| it.state == State::Retired);

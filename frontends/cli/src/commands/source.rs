@@ -83,7 +83,11 @@ fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
         let entry = entry.map_err(unreadable)?;
         let path = entry.path();
         let is_secret = || {
-            let found = path.parent().and_then(|parent| parent.canonicalize().ok());
+            // The former tokens are one folder deeper.
+            let mut parents = path.ancestors().skip(1);
+            let parent =
+                parents.find(|it| *it != api::config::former_tokens(&it.with_extension("")));
+            let found = parent.and_then(|parent| parent.canonicalize().ok());
             let is_private = path.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
             is_private && found.is_some_and(|parent| secrets.contains(&parent) || has_keys(&parent))
         };
@@ -129,6 +133,7 @@ mod tests {
             ("tls/token", ""),
             ("tls/ca.pem", ""),
             ("keys/token", ""),
+            ("keys/token.former/token", ""),
             ("ada/login.json", ""),
             ("ada/token", ""),
             ("venv/pyvenv.cfg", ""),

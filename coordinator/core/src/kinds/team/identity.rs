@@ -7,6 +7,7 @@ use super::{are_on, read, row};
 use crate::decision::{Millis, Refusal};
 use crate::kinds::{Hooks, Kind, Plan, RecordOf, Row, View};
 use crate::records::Records;
+use crate::transaction::RecordKey;
 
 /// Lets the worker of its name connect without the cluster's token.
 #[derive(Debug)]
@@ -34,6 +35,9 @@ pub struct IdentitySpec {
     /// The only project that it may serve, because the jobs of that one can read its key. It never changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
+    /// The invitation with which its host has joined. It ends with the identity, because the host still has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<String>,
 }
 
 impl IdentitySpec {
@@ -74,7 +78,17 @@ impl Kind for WorkerIdentity {
         "While roles are on, each worker can have its own certificate and key.",
         "cluster invite --uses 1",
     ];
-    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
+    const HOOKS: &'static Hooks = &Hooks {
+        is_of_rights: true,
+        deleting: |draft, records, key| {
+            let own = read::<Self>(records, &key.id).and_then(|it| it.spec.invitation);
+            if let Some(id) = own.filter(|id| read::<Invitation>(records, id).is_some()) {
+                draft.delete(RecordKey::new(Invitation::NAME, id));
+            }
+            Ok(())
+        },
+        ..Hooks::NONE
+    };
     type Spec = IdentitySpec;
     type Status = ();
 
@@ -85,6 +99,16 @@ impl Kind for WorkerIdentity {
     ) -> Result<(), Refusal> {
         if let Some(project) = old.and_then(|old| old.spec.project.clone()) {
             record.spec.project = Some(project);
+        }
+        let has_ended = |id: &String| read::<Invitation>(view.records(), id).is_none();
+        match old {
+            Some(old) => record.spec.invitation.clone_from(&old.spec.invitation),
+            // It has ended while the host was joining.
+            None if record.spec.invitation.as_ref().is_some_and(has_ended) => {
+                let text = "the invitation has ended: `cluster invite` creates another one";
+                return Err(Refusal::Conflict(text.into()));
+            }
+            None => {}
         }
         let text = "a worker can have its own identity only while roles are on: first run `cluster roles on --strict`";
         if are_on(view.records()) { Ok(()) } else { Err(Refusal::Conflict(text.into())) }

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use api::config::{EncryptionSection, StoreSection};
-use api::{Address, ExitClass, Secret};
+use api::{Address, ExitClass};
+pub(super) use coordinator::token_id;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use store::repository::Snapshot;
-use store::{Store, StoreError, derive_secret};
+use store::{Store, StoreError};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
@@ -75,11 +76,6 @@ impl Sum {
     pub(super) fn of(content: &[u8]) -> Self {
         Self { bytes: content.len() as u64, sha256: api::hex(Sha256::digest(content)) }
     }
-}
-
-/// Tells tokens apart without revealing them.
-pub(super) fn token_id(token: &Secret) -> String {
-    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
 }
 
 /// A store whose objects are read and written as they are.

@@ -1,6 +1,7 @@
 //! What the doctor has found out, before it is judged. Errors are messages for the user.
 
 use api::diagnosis::host::HostFacts;
+use api::protocol::renewal::State;
 use api::records::WorkerView;
 use client::ClusterStatus;
 use coordinator_core::kinds::backup::BackupStatus;
@@ -77,4 +78,8 @@ pub(super) struct Team {
     pub(super) backups: Vec<(String, bool, BackupStatus)>,
     /// When they were read.
     pub(super) now_ms: u64,
+    /// The states of the tokens and of the signing keys, by their numbers. Only administrators get them.
+    pub(super) renewed: [Vec<State>; 2],
+    /// Why the leader cannot read them.
+    pub(super) keys_error: Option<String>,
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::ExitClass;
 use api::diagnosis::host::{Certificate, Disk, EXPIRY_DAYS, HostFacts};
+use api::protocol::renewal::{self, Subject};
 use api::records::{WorkerState, WorkerView};
 use api::shown::{bytes, span};
 use coordinator_core::Millis;
@@ -107,6 +108,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     if let Some(team) = &facts.team {
         report.workers(team, &answering);
         report.tokens(team, &answering);
+        report.renewals(team);
         report.buckets(team, &answering);
         report.kernels(team, &answering);
         report.backups(team);
@@ -398,6 +400,31 @@ impl Report {
                 "it has the cluster's token, so its host can do everything, and cannot be revoked";
             let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
             self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
+        }
+    }
+
+    fn renewals(&mut self, team: &Team) {
+        if let Some(error) = &team.keys_error {
+            let (detail, advice) =
+                error.split_once(": ").unwrap_or((error, "see the leader's log"));
+            self.add(Check::Secrets, Failed, "", detail, advice);
+        }
+        let [tokens, keys] = &team.renewed;
+        for (subject, states) in [(Subject::Token, tokens), (Subject::SigningKey, keys)] {
+            let (noun, command) = (subject.noun(), subject.command());
+            let mut former = states.iter().take_while(|it| **it != renewal::State::Current);
+            if former.any(|it| *it == renewal::State::Accepted) {
+                let advice = format!(
+                    "see what needs it with `cluster {command} list`, then run `cluster {command} retire`"
+                );
+                let detail = format!("a former {noun} is still accepted");
+                self.add(Check::Secrets, Warning, "", &detail, &advice);
+            }
+        }
+        if tokens.len() > 1 && keys.first() == Some(&renewal::State::Current) {
+            let detail = "the first token is also signing key 0, which is in use, so whoever has it can forge users' keys";
+            let advice = "run `cluster signing-key renew`, then `cluster signing-key retire`; see docs/guides/renewal.md";
+            self.add(Check::Secrets, Warning, "", detail, advice);
         }
     }
 

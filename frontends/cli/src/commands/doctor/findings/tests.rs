@@ -57,6 +57,8 @@ fn healthy() -> Facts {
         users: 2,
         backups: Vec::new(),
         now_ms: 0,
+        renewed: Default::default(),
+        keys_error: None,
         workers: vec![worker("a"), worker("b")],
     };
     Facts {
@@ -104,6 +106,19 @@ fn a_healthy_cluster_passes_every_check() {
     let checks = Vec::from_iter(judge(&healthy()).iter().map(|it| it.check.to_string()));
     let expected = "settings certificates addresses store clocks disk python workers buckets";
     assert_eq!(checks.join(" "), expected);
+}
+
+#[test]
+fn a_renewal_is_finished_when_the_former_token_and_signing_key_are_retired() {
+    use renewal::State::{Accepted, Current, Retired};
+    let has = |tokens: &'static [renewal::State], keys: &'static [renewal::State]| {
+        move |it: &mut Facts| team(it).renewed = [tokens.to_vec(), keys.to_vec()]
+    };
+    gives("", "", has(&[Current], &[Current]));
+    gives("", "", has(&[Retired, Current], &[Retired, Current]));
+    gives("warning secrets []", "token retire", has(&[Accepted, Current], &[Retired, Current]));
+    gives("warning secrets []", "signing-key retire", has(&[Current], &[Accepted, Current]));
+    gives("warning secrets []", "signing-key renew", has(&[Retired, Current], &[Current]));
 }
 
 #[test]
