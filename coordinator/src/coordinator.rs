@@ -211,9 +211,10 @@ impl Coordinator {
         records: coordinator_core::Records,
         term: u64,
         origin: &coordinator_core::restored::Restored,
+        token_id: &str,
     ) -> Result<(), CoordinatorError> {
         let options = raft_options(config, &SigningKeys::of_token(Secret::new("unused")))?;
-        crate::raft_node::restore(&options, records, term, origin).map_err(|error| {
+        crate::raft_node::restore(&options, records, term, origin, token_id).map_err(|error| {
             CoordinatorError::Raft { dir: options.dir, source: Box::new(error.into()) }
         })
     }

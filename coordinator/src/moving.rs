@@ -30,7 +30,7 @@ pub(crate) async fn follow(
         )
     };
     let Some(moved) = Move::between(&base.uri, uri) else {
-        tokio::spawn(over.clone().run_until_cancelled_owned(mark(store.clone(), base)));
+        tokio::spawn(over.clone().run_until_cancelled_owned(mark(store.clone(), base.mark_key())));
         return Ok(closing());
     };
     let Move { from, to } = &moved;
@@ -61,13 +61,16 @@ pub(crate) async fn follow(
     Ok(steps.transactions)
 }
 
-/// Writes the mark. No term waits for it, because a leader needs no store to decide.
-async fn mark(store: Store, base: Base) {
-    let key = base.mark_key();
+/// Writes the mark, if the store lacks it. No term waits for it, because a leader needs no store to decide. Its content is new
+/// each time, so backups can tell that the store has been empty.
+async fn mark(store: Store, key: String) {
     loop {
         let write = async {
             store.check_key().await?;
-            store.put(&key, base.mark.clone().into()).await
+            match store.size(&key).await {
+                Err(error) if error.is_not_found() => store.put(&key, store::nonce().into()).await,
+                found => found.map(drop),
+            }
         };
         let Err(error) = in_time(STORE_WAIT, write).await else { return };
         debug!(%error, "cannot mark the store");

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::Spec;
-use api::records::{Phase, WorkerState, WorkerView, noun};
+use api::records::{Desired, Phase, WorkerState, WorkerView, noun};
 use coordinator_core::Millis;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::backup::{self, BackupSchedule, BackupStatus};
+use coordinator_core::kinds::backup::{self, BackupSchedule};
 use gateway::Exposition;
 use tokio::time::timeout;
 
@@ -91,20 +91,23 @@ fn add_lost(all: &[WorkerView], page: &mut Exposition) {
 }
 
 fn add_backups(schedules: &[RecordOf<BackupSchedule>], page: &mut Exposition) {
-    let mut add = |name: &str, help: &str, value: fn(&BackupStatus) -> u64| {
+    let mut add = |name: &str, help: &str, value: fn(&RecordOf<BackupSchedule>) -> u64| {
         let mut family = page.gauge(name, help);
         for schedule in schedules {
-            family.add(&[("schedule", &schedule.id)], value(&schedule.status));
+            family.add(&[("schedule", &schedule.id)], value(schedule));
         }
     };
     add("cohort_backup_failed", "1 if the last attempt has failed.", |it| {
-        it.failure.is_some().into()
+        it.status.failure.is_some().into()
     });
     add("cohort_backup_overdue", "1 if a backup still runs at the time of the next.", |it| {
-        it.is_overdue(Millis(api::now_ms())).into()
+        it.status.is_overdue(Millis(api::now_ms())).into()
+    });
+    add("cohort_backup_stopped", "1 if the schedule makes no backups.", |it| {
+        (it.desired != Desired::Running).into()
     });
     add("cohort_backup_last_success_timestamp_seconds", "The time of the newest backup.", |it| {
-        it.newest().map_or(0, |newest| newest.created_ms / 1_000)
+        it.status.newest().map_or(0, |newest| newest.created_ms / 1_000)
     });
 }
 

@@ -10,14 +10,10 @@ use std::time::Duration;
 use api::Secret;
 use api::config::former_tokens;
 use api::protocol::connect::read_token;
+use store::SigningKeys;
 use store::signing::number_in_use;
-use store::{SigningKeys, derive_secret};
+pub use store::signing::token_id;
 use tracing::{info, warn};
-
-/// Tells tokens apart, and gives nothing of them away. Backups store it.
-pub fn token_id(token: &Secret) -> String {
-    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
-}
 
 /// Where the former token with this id is kept.
 pub fn former_token_file(token_file: &Path, id: &str) -> PathBuf {

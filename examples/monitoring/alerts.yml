@@ -83,3 +83,11 @@ groups:
         annotations:
           summary: "A backup of {{ $labels.schedule }} still runs at the time of the next one"
           description: Check the speed of its place, or back up less often.
+
+      - alert: CohortBackupStopped
+        expr: max by (job, schedule) (cohort_backup_stopped) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup schedule {{ $labels.schedule }} is stopped"
+          description: "A restore stops it, too. `cluster backup-schedule run {{ $labels.schedule }}` continues it."

@@ -7,6 +7,8 @@
 //! Nothing is locked, because a former leader may go on for a while. Two rules make that safe. A backup reuses only what its
 //! predecessor refers to, and what was written under its own number. Pruning after a backup deletes nothing that was written
 //! under a later number.
+//!
+//! A backup that cannot be read may need any piece up to its number, so these stay as long as it does.
 
 mod view;
 mod writer;
@@ -56,11 +58,30 @@ pub struct Head {
     pub created_ms: u64,
     /// Tells clusters apart.
     pub cluster: String,
+    /// That of the token which a restore needs.
+    #[serde(default)]
+    pub token_id: String,
     /// What a restore would miss.
     pub missing: Vec<String>,
     /// The size of all its files.
     pub bytes: u64,
     pages: Vec<Piece>,
+}
+
+/// The backups in a place.
+#[derive(Debug, Default)]
+pub struct Heads {
+    /// The oldest first.
+    pub readable: Vec<Head>,
+    /// The numbers of the others, each with its reason.
+    pub damaged: BTreeMap<u64, StoreError>,
+}
+
+impl Heads {
+    /// The highest number.
+    pub fn newest(&self) -> Option<u64> {
+        self.readable.last().map(|it| it.number).max(self.damaged.keys().last().copied())
+    }
 }
 
 /// The number under which it was written, and its hash.
@@ -101,7 +122,7 @@ pub fn read_key(path: &Path) -> Result<Secret, StoreError> {
         _ => {
             let found = std::fs::File::open(path).err().map(|error| error.to_string());
             Err(StoreError::Settings(format!(
-                "cannot read a key from `{}`: {}; `openssl rand -hex 32` makes a new one",
+                "cannot read a key from `{}`: {}",
                 path.display(),
                 found.unwrap_or_else(|| format!("expected {} hexadecimal digits", 2 * KEY_BYTES))
             )))
@@ -129,11 +150,11 @@ impl Repository {
     pub async fn create(store: Store, key: &Secret) -> Result<Self, StoreError> {
         let mark = json!({ "format": FORMAT, "key_id": id_text(&master(key)?.id()) });
         store.put_if_absent(MARK, mark.to_string().into()).await?;
-        Self::open(store, key).await
+        Self::open(store, key, "repeat this").await
     }
 
-    /// Opens one, if this is its key.
-    pub async fn open(store: Store, key: &Secret) -> Result<Self, StoreError> {
+    /// Opens one, if this is its key. Otherwise the error ends with `advice`.
+    pub async fn open(store: Store, key: &Secret, advice: &str) -> Result<Self, StoreError> {
         let key = master(key)?;
         let mark: Value = parse(MARK, &with_retries(|| store.get_bounded(MARK, 1 << 16)).await?)?;
         let (format, found, own) = (&mark["format"], &mark["key_id"], id_text(&key.id()));
@@ -144,26 +165,39 @@ impl Repository {
         }
         if *found != own {
             return Err(StoreError::Settings(format!(
-                "these backups are encrypted under key {found}, not under \"{own}\": give their key; a new key needs a new place"
+                "these backups are encrypted under key {found}, not under \"{own}\": {advice}"
             )));
         }
         Ok(Self { store, key })
     }
 
-    /// Its backups, the oldest first.
-    pub async fn heads(&self) -> Result<Vec<Head>, StoreError> {
-        let heads = stream::iter(self.numbers().await?).map(|number| self.head(number));
-        heads.buffered(AT_ONCE).try_collect().await
+    /// Its backups.
+    pub async fn heads(&self) -> Result<Heads, StoreError> {
+        let read = |number| async move { (number, self.head(number).await) };
+        let mut all = stream::iter(self.numbers().await?).map(read).buffered(AT_ONCE);
+        let mut heads = Heads::default();
+        while let Some((number, head)) = all.next().await {
+            match head {
+                Ok(head) => heads.readable.push(head),
+                Err(error) => drop(heads.damaged.insert(number, error)),
+            }
+        }
+        // It may have been deleted meanwhile.
+        if !heads.damaged.is_empty() {
+            let numbers = self.numbers().await?;
+            heads.damaged.retain(|number, _| numbers.contains(number));
+        }
+        Ok(heads)
     }
 
     /// The numbers of its backups, the oldest first.
-    pub async fn numbers(&self) -> Result<Vec<u64>, StoreError> {
+    async fn numbers(&self) -> Result<Vec<u64>, StoreError> {
         let listed = with_retries(|| self.store.list(HEADS)).await?;
         Ok(listed.iter().filter_map(|it| it.key.rsplit('/').next()?.parse().ok()).collect())
     }
 
     /// The head of one backup.
-    pub async fn head(&self, number: u64) -> Result<Head, StoreError> {
+    async fn head(&self, number: u64) -> Result<Head, StoreError> {
         let key = head_key(number);
         parse(&key, &self.read(&key).await?)
     }
@@ -178,27 +212,59 @@ impl Repository {
         Ok(Snapshot { repository: self.clone(), index: Arc::new(index) })
     }
 
-    /// Deletes the backups in `gone`, and then the pieces that no other one has. `own`: the backup that was just made.
-    pub async fn prune(&self, own: u64, gone: &[u64]) -> Result<(), StoreError> {
-        let gone = gone.iter().filter(|number| **number < own);
-        self.store.delete_all(gone.map(|number| head_key(*number)).collect()).await?;
-        let heads = self.heads().await?;
+    /// Deletes the backups that `choose` names, and then the pieces that no other one has. `own`: the backup that was just made.
+    /// Returns those that stay. `choose` is asked again if one that it has kept turns out to be damaged.
+    pub async fn prune(
+        &self,
+        own: u64,
+        choose: impl Fn(&Heads) -> Vec<u64>,
+    ) -> Result<Heads, StoreError> {
+        let mut heads = self.heads().await?;
         // A later backup has replaced it, and prunes by itself.
-        if heads.iter().all(|head| head.number != own) {
-            return Ok(());
+        if heads.readable.iter().all(|head| head.number != own) {
+            return Ok(heads);
         }
-        let pages: HashSet<Piece> = heads.into_iter().flat_map(|head| head.pages).collect();
-        let mut needed = pages.clone();
-        let mut read = stream::iter(&pages).map(|it| self.page(it)).buffered(AT_ONCE);
-        while let Some(page) = read.try_next().await? {
-            needed.extend(page.into_values().flat_map(|entry| entry.pieces));
-        }
-        let stays =
-            |key: &str| Piece::parse(key).is_none_or(|it| it.0 > own || needed.contains(&it));
+        let (gone, needed) = loop {
+            let mut gone = choose(&heads);
+            gone.retain(|number| *number < own && !heads.damaged.contains_key(number));
+            let staying = heads.readable.iter().filter(|head| !gone.contains(&head.number));
+            let (needed, damaged) = self.pieces(staying.collect()).await?;
+            if damaged.is_empty() {
+                break (gone, needed);
+            }
+            heads.readable.retain(|head| !damaged.contains_key(&head.number));
+            heads.damaged.extend(damaged);
+        };
+        self.store.delete_all(gone.iter().map(|number| head_key(*number)).collect()).await?;
+        heads.readable.retain(|head| !gone.contains(&head.number));
+        let unknown = heads.damaged.keys().last().copied().unwrap_or(0);
+        let is_needed = |it: Piece| it.0 > own || it.0 <= unknown || needed.contains(&it);
+        let stays = |key: &str| Piece::parse(key).is_none_or(is_needed);
         self.store.delete_below(DATA, stays).await?;
         self.store.folder().into_iter().for_each(crate::local::clean_old);
         self.store.remove_empty_folders(DATA);
-        Ok(())
+        Ok(heads)
+    }
+
+    /// The pieces of some backups, and the numbers of those whose index is damaged.
+    async fn pieces(
+        &self,
+        heads: Vec<&Head>,
+    ) -> Result<(HashSet<Piece>, BTreeMap<u64, StoreError>), StoreError> {
+        let mut needed = HashSet::<Piece>::from_iter(heads.iter().flat_map(|it| it.pages.clone()));
+        let read = |page: Piece| async move { (self.page(&page).await, page) };
+        let mut pages = stream::iter(needed.clone()).map(read).buffered(AT_ONCE);
+        let mut damaged = BTreeMap::new();
+        while let Some((index, page)) = pages.next().await {
+            match index {
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    let users = heads.iter().filter(|head| head.pages.contains(&page));
+                    damaged.extend(users.map(|head| (head.number, error.clone())));
+                }
+                index => needed.extend(index?.into_values().flat_map(|entry| entry.pieces)),
+            }
+        }
+        Ok((needed, damaged))
     }
 
     async fn page(&self, page: &Piece) -> Result<Index, StoreError> {

@@ -20,7 +20,7 @@ pub(crate) fn store_keys(json: Vec<u8>) -> Transaction {
     Transaction { writes, ..Transaction::default() }
 }
 
-/// The record. There is none until the first renewal.
+/// The record. There is none until the first renewal or restore.
 pub(crate) fn stored_keys(records: &Records) -> Option<&Versioned> {
     records.get_live(KIND, ID)
 }

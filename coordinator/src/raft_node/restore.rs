@@ -7,6 +7,7 @@ use coordinator_core::members::Members;
 use coordinator_core::restored::Restored;
 use coordinator_core::{Records, cleanup};
 use raft::eraftpb::{HardState, Snapshot};
+use store::signing::Ring;
 
 use super::folder::{FolderError, io, sync_folder};
 use super::options::RaftOptions;
@@ -33,12 +34,13 @@ pub fn unpack_records(packed: &[u8]) -> Result<Records, String> {
 }
 
 /// Creates the folder, which must not exist, for the members in `options`. All of them get the same log. `term` is that in
-/// which the backup was made.
+/// which the backup was made, and `token_id` that of its token.
 pub(crate) fn restore(
     options: &RaftOptions,
     mut records: Records,
     term: u64,
     origin: &Restored,
+    token_id: &str,
 ) -> Result<(), FolderError> {
     let changes = Members::of(&records).map_or(0, |former| former.changes) + JUMP;
     let members = Members {
@@ -52,6 +54,10 @@ pub(crate) fn restore(
     // They would at once delete again what the backup brings back.
     transaction.writes.extend(cleanup::switch_off(&records));
     transaction.writes.extend(backup::stop_all(&records));
+    // So that coordinators notice another token, with which no key or secret would work.
+    if super::stored_keys(&records).is_none() {
+        transaction.writes.extend(super::store_keys(Ring::of_first_token(token_id)).writes);
+    }
     records.apply(index, &transaction);
     let data = pack_records(&records)
         .map_err(|cause| FolderError::Unreadable { path: options.dir.clone(), cause })?;

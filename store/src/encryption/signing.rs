@@ -55,7 +55,17 @@ fn retired_mark(token: &Secret) -> String {
     derive_secret(token, "a retired token").reveal().to_owned()
 }
 
+/// Tells tokens apart without revealing them. Backups have it, so it must not change.
+pub fn token_id(token: &Secret) -> String {
+    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
+}
+
 impl Ring {
+    /// The stored form for a restored cluster that has renewed nothing. It only says which token is the right one.
+    pub fn of_first_token(id: &str) -> Vec<u8> {
+        serde_json::json!({ "token_id": id }).to_string().into_bytes()
+    }
+
     /// Its stored form, which each accepted token opens. `None`: it is too long, or the system provides no random bytes.
     pub fn seal(&self) -> Option<Vec<u8>> {
         let plain = Secret::new(serde_json::to_string(self).ok()?);
@@ -91,6 +101,9 @@ impl SigningKeys {
 
     /// Takes over what [`Ring::seal`] has stored. False: no token that is known here opens it.
     pub fn load(&self, stored: &[u8]) -> bool {
+        if stored == Ring::of_first_token(&token_id(&self.token())) {
+            return true;
+        }
         let ring = self.tokens().iter().find_map(|token| Ring::open(stored, token));
         ring.map(|ring| self.0.send_replace(ring)).is_some()
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{
-    AT_ONCE, DATA, Entry, Head, Index, PIECE_BYTES, Piece, Repository, Snapshot, head_key,
+    AT_ONCE, DATA, Entry, Head, Heads, Index, PIECE_BYTES, Piece, Repository, Snapshot, head_key,
     stored_bytes,
 };
 use crate::error::StoreError;
@@ -33,9 +33,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins the backup after `newest`.
-    pub async fn begin(repository: &Repository, newest: Option<&Head>) -> Result<Self, StoreError> {
-        let (number, mut former) = (newest.map_or(1, |it| it.number + 1), Arc::<Index>::default());
+    /// Begins the backup after these. If the newest is damaged, it copies all again.
+    pub async fn begin(repository: &Repository, heads: &Heads) -> Result<Self, StoreError> {
+        let (number, mut former) = (heads.newest().unwrap_or(0) + 1, Arc::<Index>::default());
+        let newest = heads.readable.last().filter(|it| it.number + 1 == number);
         if let Some(newest) = newest {
             match repository.snapshot(newest).await {
                 Err(error @ StoreError::Corrupt { .. }) => {
@@ -104,7 +105,7 @@ impl Writer {
     /// Completes the backup. Returns its head, and the bytes that were written for it.
     pub async fn finish(
         self,
-        cluster: String,
+        (cluster, token_id): (String, String),
         missing: Vec<String>,
     ) -> Result<(Head, u64), StoreError> {
         let (Snapshot { repository, index }, number) = (&self.files, self.number);
@@ -116,7 +117,8 @@ impl Writer {
             pages.push(self.write(json!(page).to_string().as_bytes()).await?);
         }
         let bytes = index.values().map(|entry| entry.bytes).sum();
-        let head = Head { number, created_ms: api::now_ms(), cluster, missing, bytes, pages };
+        let head =
+            Head { number, created_ms: api::now_ms(), cluster, token_id, missing, bytes, pages };
         let key = head_key(number);
         let stored = repository.encrypt(&key, json!(head).to_string().as_bytes())?;
         let written = self.written.load(Ordering::Relaxed) + stored.len() as u64;

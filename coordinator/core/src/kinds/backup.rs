@@ -63,7 +63,7 @@ pub struct Keep {
 }
 
 /// One backup.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Kept {
     /// Its number in the place.
     pub number: u64,
@@ -73,6 +73,9 @@ pub struct Kept {
     pub bytes: u64,
     /// False: it lacks something that its records need.
     pub is_whole: bool,
+    /// Why it cannot be read. Then nothing else is known of it, and no rule deletes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
 }
 
 /// The output of [`BACK_UP`].
@@ -102,9 +105,22 @@ pub struct BackupStatus {
     pub written: u64,
     /// The backups in the place, the oldest first.
     pub kept: Vec<Kept>,
+    /// Whether a backup was made since the last change. The first one deletes no other, so that a mistake can be corrected.
+    pub is_settled: bool,
 }
 
 impl BackupSpec {
+    /// Those of `all` that are deleted if backups are made at the `coming` times.
+    pub fn doomed<'a>(&self, all: &'a [Kept], coming: &[u64]) -> Vec<&'a Kept> {
+        let Ok(times) = self.times() else { return Vec::new() };
+        let mut then = all.to_vec();
+        for (number, &created_ms) in (all.last().map_or(1, |it| it.number + 1)..).zip(coming) {
+            then.push(Kept { number, created_ms, is_whole: true, ..Kept::default() });
+        }
+        let stay = self.keep.select(&then, &times);
+        all.iter().filter(|it| it.damage.is_none() && !stay.contains(&it.number)).collect()
+    }
+
     /// The error is a message for the user.
     pub fn times(&self) -> Result<Times, String> {
         let (cron, zone) = (self.cron.as_deref(), self.time_zone.as_str());
@@ -116,6 +132,16 @@ impl BackupStatus {
     /// The newest backup that lacks nothing.
     pub fn newest(&self) -> Option<&Kept> {
         self.kept.iter().rfind(|it| it.is_whole)
+    }
+
+    /// Which backup cannot be read, and what to do.
+    pub fn damage(&self) -> Option<(String, String)> {
+        let (number, why) =
+            self.kept.iter().find_map(|it| Some((it.number, it.damage.as_ref()?)))?;
+        let advice = format!(
+            "repair it, or delete `backups/{number:010}` in its place; until then, no piece that it may need is deleted"
+        );
+        Some((format!("backup {number} cannot be read: {why}"), advice))
     }
 
     /// Whether a backup is still being made, although it is time for the next.
@@ -179,9 +205,11 @@ impl Kind for BackupSchedule {
             let (id, place) = (&other.id, quoted(place));
             return refuse(format!("backup schedule `{id}` uses {place}: choose another place"));
         }
-        // What is known may be that of another place.
-        if former.is_some_and(|former| former.spec != record.spec) {
-            record.status = BackupStatus::default();
+        if let Some(former) = former.filter(|former| former.spec != record.spec) {
+            // What is known may be that of another place.
+            let is_same = former.spec.place == *place && former.spec.key == record.spec.key;
+            let kept = if is_same { former.status.kept.clone() } else { Vec::new() };
+            record.status = BackupStatus { kept, ..BackupStatus::default() };
         }
         Ok(())
     }
@@ -215,6 +243,7 @@ impl Kind for BackupSchedule {
             match result {
                 Ok(Made { kept, written, problem }) => {
                     (status.kept, status.written, status.failure) = (kept, written, problem);
+                    status.is_settled = true;
                 }
                 Err(why) => {
                     let retry = now + RETRY_MS;
@@ -260,8 +289,8 @@ mod tests {
         let backup = |number: u64| Kept {
             number,
             created_ms: 1_767_225_600_000 + number * 12 * HOUR - HOUR / 2,
-            bytes: 0,
             is_whole: true,
+            ..Kept::default()
         };
         let mut all = Vec::from_iter((1..=138).map(backup));
         let select = |all: &[Kept], zone, [last, daily, weekly, monthly]: [u32; 4]| {

@@ -3,6 +3,7 @@
 mod buckets;
 mod copy;
 mod folder;
+mod losses;
 mod moving;
 pub mod restore;
 pub mod schedule;

@@ -209,7 +209,12 @@ pub(super) async fn copy_all(
         let Some(ended) = running.join_next().await else { return Ok(done) };
         match ended.or_internal("cannot copy an object")? {
             (key, Err(error)) if error.is_not_found() => done.insert(key, None),
-            (key, copied) => done.insert(key, Some(copied?)),
+            (key, Ok(sum)) => done.insert(key, Some(sum)),
+            (_, Err(error)) => {
+                // Otherwise the others take the end of the process for a failure of the store, and warn.
+                running.shutdown().await;
+                return Err(error.into());
+            }
         };
     }
 }

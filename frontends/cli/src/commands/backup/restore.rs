@@ -1,7 +1,7 @@
 //! `cluster restore`: makes a new cluster from a backup. It writes nothing unless the whole backup is intact.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::config::{ClusterConfig, CoordinatorSection};
@@ -16,6 +16,7 @@ use coordinator_core::kinds::backup::{self, Kept};
 use coordinator_core::kinds::team::{are_on, places};
 use coordinator_core::moved::{self, Base, Move};
 use coordinator_core::restored::Restored;
+use serde::Serialize;
 use serde_json::json;
 use store::Store;
 use store::repository::{Head, Repository};
@@ -41,7 +42,7 @@ pub struct Restore {
     /// The file with the key of scheduled backups.
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Which of the scheduled backups [default: the newest].
+    /// Which of the scheduled backups [default: the newest whole one; with --check, the newest].
     #[arg(long, requires = "key_file")]
     pub number: Option<u64>,
     /// Only list the scheduled backups.
@@ -84,12 +85,15 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         ));
     }
     let mut folder = Folder::open(&config.store, &args.backup)?;
-    let mut missing = Vec::new();
+    let (mut missing, mut document) = (Vec::new(), json!({}));
     if let Some(repository) = open_repository(&folder, args).await? {
         if args.list {
-            return list(global, &repository).await;
+            return list(global, &repository, &config.cluster.token_file).await;
         }
-        let head = choose(global, &repository, &config, args).await?;
+        let (head, skipped) = choose(global, &repository, &config, args).await?;
+        document = json!({
+            "number": head.number, "is_whole": head.missing.is_empty(), "missing": head.missing, "skipped": skipped,
+        });
         folder = folder.of_snapshot(repository.snapshot(&head).await?);
         missing = head.missing;
     }
@@ -101,10 +105,10 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     let objects = folder.objects(&config.store, "")?;
     copy(&folder, &manifest, &objects, None, &BTreeSet::new()).await?;
 
-    let mut document = json!({
-        "id": id, "created_ms": manifest.created_ms, "objects": manifest.objects.len(),
-        "bytes": super::size(&manifest), "has_store": manifest.has_store,
-    });
+    (document["id"], document["created_ms"]) = (json!(id), json!(manifest.created_ms));
+    (document["objects"], document["bytes"]) =
+        (json!(manifest.objects.len()), json!(super::size(&manifest)));
+    document["has_store"] = json!(manifest.has_store);
     if args.check && !missing.is_empty() {
         let text = format!("backup {id} lacks {}", missing.join(", "));
         let hint = "the rest can be restored; --list shows the backups that are whole";
@@ -126,6 +130,10 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     }
     let moved = Move::between(&manifest.store_uri, &config.store_uri());
     let mut skipped = present.clone();
+    // A leader may have marked the emptied store anew, and then no later backup would count as whole.
+    if let Some(mark) = Base::of(&records).map(|base| base.mark_key()) {
+        skipped.retain(|key| !key.starts_with(&mark));
+    }
     if let Some(moved) = &moved {
         skipped
             .extend(moving::copy_files(&config.store, moved, &folder, &manifest, &present).await?);
@@ -155,7 +163,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         );
     }
     let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
-    Coordinator::restore(&config, records, manifest.term, &origin)?;
+    Coordinator::restore(&config, records, manifest.term, &origin, &manifest.token_id)?;
     for project in ruled.keys() {
         eprintln!(
             "warning: the rules for old runs and models of project `{project}` are now off, because they would delete \
@@ -164,14 +172,21 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     }
 
     let token_file = &config.cluster.token_file;
-    if !read_token(token_file).is_ok_and(|token| token_id(&token) == manifest.token_id) {
+    let found = find_token(token_file, &manifest.token_id);
+    let has_token = found.as_ref() == Some(token_file);
+    if !has_token {
         eprintln!(
-            "warning: `{}` is not the token of the former cluster{}: copy that there, or users' keys and the secrets of \
-             commands no longer work",
+            "warning: `{}` is not the token of the former cluster{}: copy {} there before you start it, or users' keys and \
+             the secrets of commands do not work",
             token_file.display(),
-            if token_file.exists() { "" } else { " (the file is missing)" }
+            if token_file.exists() { "" } else { " (the file is missing)" },
+            found.map_or(format!("its token {}", manifest.token_id), |it| format!(
+                "`{}`",
+                it.display()
+            ))
         );
     }
+    document["has_token"] = json!(has_token);
     document["node"] = json!(node);
     let text = format!(
         "restored backup {id} in `{}`; {start}\nusers and keys are as they were then: revoke again what was revoked since",
@@ -188,7 +203,8 @@ async fn open_repository(folder: &Folder, args: &Restore) -> Result<Option<Repos
         (false, None) => Ok(None),
         (true, Some(file)) => {
             let key = store::repository::read_key(file)?;
-            Ok(Some(Repository::open(folder.top.clone(), &key).await?))
+            let advice = "give --key-file the file with which their schedule was set";
+            Ok(Some(Repository::open(folder.top.clone(), &key, advice).await?))
         }
         (true, None) => Err(CliError::usage(format!(
             "`{place}` has scheduled backups, which are encrypted: give their key with --key-file"
@@ -199,46 +215,100 @@ async fn open_repository(folder: &Folder, args: &Restore) -> Result<Option<Repos
     }
 }
 
-async fn list(global: &Global, repository: &Repository) -> Result<()> {
-    let all = Vec::from_iter(repository.heads().await?.iter().map(super::task::kept));
-    let row = |it: &Kept| {
-        let time = jiff::Timestamp::from_second((it.created_ms / 1_000) as i64).unwrap_or_default();
-        let state = if it.is_whole { "whole" } else { "incomplete" };
-        vec![it.number.to_string(), time.to_string(), output::bytes(it.bytes), state.to_owned()]
+/// The file on this host that has the token with this id.
+fn find_token(token_file: &Path, id: &str) -> Option<PathBuf> {
+    let files = [token_file.to_owned(), coordinator::former_token_file(token_file, id)];
+    files.into_iter().find(|file| read_token(file).is_ok_and(|token| token_id(&token) == id))
+}
+
+/// A row of `--list`.
+#[derive(Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    kept: Kept,
+    token_id: Option<String>,
+    token_file: Option<String>,
+}
+
+async fn list(global: &Global, repository: &Repository, token_file: &Path) -> Result<()> {
+    let heads = repository.heads().await?;
+    let all = Vec::from_iter(super::task::kept(&heads).into_iter().map(|kept| {
+        let head = heads.readable.iter().find(|it| it.number == kept.number);
+        let token_id = head.map(|it| it.token_id.clone()).filter(|it| !it.is_empty());
+        let found = token_id.as_ref().and_then(|id| find_token(token_file, id));
+        Listed { kept, token_id, token_file: found.map(|it| it.display().to_string()) }
+    }));
+    let row = |Listed { kept, token_id, token_file }: &Listed| {
+        let time =
+            jiff::Timestamp::from_second((kept.created_ms / 1_000) as i64).unwrap_or_default();
+        let (time, size, state) = match (&kept.damage, kept.is_whole) {
+            (Some(_), _) => ("-".to_owned(), "-".to_owned(), "damaged"),
+            (None, true) => (time.to_string(), output::bytes(kept.bytes), "whole"),
+            (None, false) => (time.to_string(), output::bytes(kept.bytes), "incomplete"),
+        };
+        let [id, file] = [token_id, token_file].map(|it| it.as_deref().unwrap_or("-").to_owned());
+        vec![kept.number.to_string(), time, size, state.to_owned(), id, file]
     };
-    output::list(global, &all, &["number", "time", "size", "state"], row, "no backups");
+    let header = ["number", "time", "size", "state", "token", "token file"];
+    output::list(global, &all, &header, row, "no backups");
     Ok(())
 }
 
-/// The scheduled backup that the user means.
+/// The scheduled backup that the user means, and the numbers of the newer ones that were passed over.
 async fn choose(
     global: &Global,
     repository: &Repository,
     config: &ClusterConfig,
     args: &Restore,
-) -> Result<Head> {
-    let numbers = repository.numbers().await?;
-    let number = args.number.or(numbers.last().copied()).filter(|it| numbers.contains(it));
-    let Some(number) = number else {
-        let which = args.number.map(|it| format!(" {it}")).unwrap_or_default();
-        let text =
-            format!("`{}` has no backup{which}: --list shows those that it has", args.backup);
+) -> Result<(Head, Vec<u64>)> {
+    let (heads, place) = (repository.heads().await?, &args.backup);
+    let all = super::task::kept(&heads);
+    // A check must not hide that the newest one has failed.
+    let number = args.number.or(heads.newest().filter(|_| args.check));
+    if let Some(error) = number.and_then(|it| heads.damaged.get(&it)) {
+        return Err(
+            CliError::from(error.clone()).with_hint("--list shows the backups that are whole")
+        );
+    }
+    let is_meant = |it: &Head| number.map_or(it.missing.is_empty(), |number| it.number == number);
+    let Some(head) = heads.readable.into_iter().rfind(is_meant) else {
+        if number.is_none() && !all.is_empty() {
+            let text = format!(
+                "`{place}` has no whole backup: --list shows the others, and --number restores one"
+            );
+            return Err(CliError::new(ExitClass::Corrupt, text));
+        }
+        let which = number.map(|it| format!(" {it}")).unwrap_or_default();
+        let text = format!("`{place}` has no backup{which}: --list shows those that it has");
         return Err(CliError::new(ExitClass::NotFound, text));
     };
     // The former cluster may make another one meanwhile.
-    if args.number.is_none() && !args.check && config.coordinator.members.len() > 1 {
+    if number.is_none() && config.coordinator.members.len() > 1 {
         return Err(CliError::usage(format!(
-            "all coordinators must restore the same backup: add --number {number} for the newest"
+            "all coordinators must restore the same backup: add --number {} for the newest whole one",
+            head.number
         )));
     }
-    let head = repository.head(number).await?;
+    let skipped =
+        Vec::from_iter(all.iter().filter(|it| number.is_none() && it.number > head.number));
+    for newer in &skipped {
+        let state = if newer.damage.is_some() { "damaged" } else { "incomplete" };
+        eprintln!("warning: skipping the newer backup {}, which is {state}", newer.number);
+    }
     if !global.json {
-        eprintln!("reading number {number}, which was made {}", output::ago(head.created_ms));
+        eprintln!(
+            "reading number {}, which was made {}",
+            head.number,
+            output::ago(head.created_ms)
+        );
     }
     if !head.missing.is_empty() && !args.check {
-        eprintln!("warning: it lacks {}; --number chooses another one", head.missing.join(", "));
+        eprintln!(
+            "warning: it lacks {}; --list shows the backups that are whole",
+            head.missing.join(", ")
+        );
     }
-    Ok(head)
+    Ok((head, skipped.iter().map(|it| it.number).collect()))
 }
 
 /// The place of the backup, unless the records have it already. Earlier releases did not note it, and it may be a copy.
@@ -266,17 +336,24 @@ fn place_to_close(
 }
 
 /// The settings of the coordinator, and how it is started. With --dir or without --config, it is that of `cluster up`.
-fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, &'static str)> {
+fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, String)> {
     let mut config = load_config(global)?;
     let mut start = match config.coordinator.members.len() {
         0 | 1 => "start the coordinator",
         _ => "restore it for the other coordinators, too, and then start all of them",
-    };
+    }
+    .to_owned();
     if global.dir.is_some() || global.config.is_none() {
         let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
         config.cluster.token_file = dir.join("token");
         (config.cluster.dir, config.coordinator) = (dir, CoordinatorSection::default());
-        start = "start it with `cluster up`";
+        let mut line = "cluster up".to_owned();
+        for (flag, path) in [("--config", &global.config), ("--dir", &global.dir)] {
+            if let Some(path) = path.as_ref().map(|it| it.to_string_lossy()) {
+                line += &format!(" {flag} {}", shlex::try_quote(&path).or_usage(flag)?);
+            }
+        }
+        start = format!("start it with `{line}`");
     }
     config.coordinator.node = args.node.map_or(config.coordinator.node, NodeId);
     config.coordinator.join = false;

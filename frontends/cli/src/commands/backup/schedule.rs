@@ -8,9 +8,12 @@ use api::records::Desired;
 use api::units::Span;
 use api::{ExitClass, Name};
 use clap::{Args, Subcommand};
-use coordinator_core::kinds::backup::{BackupSchedule, BackupSpec, KEY_NAME, Keep};
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::backup::{BackupSchedule, BackupSpec, KEY_NAME, Keep, Kept};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::json;
+use store::StoreError;
+use store::repository::read_key;
 
 use super::folder::Folder;
 use crate::args::Global;
@@ -24,7 +27,9 @@ const NAME: &str = "nightly";
 /// `cluster backup-schedule …`.
 #[derive(Debug, Subcommand)]
 pub enum Schedule {
-    /// Create or replace a schedule of encrypted, incremental backups, and make the first one.
+    /// Create or change a schedule of encrypted, incremental backups, and make one.
+    ///
+    /// A change keeps the options that it does not name. It deletes no backup, but says which ones the next backup deletes.
     Set(Set),
     /// Make a backup now. This also continues a schedule that was stopped.
     Run {
@@ -41,71 +46,135 @@ pub enum Schedule {
 #[derive(Debug, Args)]
 pub struct Set {
     /// A folder that all coordinators share, or s3://BUCKET/PREFIX. It must be empty at first.
-    place: String,
+    place: Option<String>,
     /// A file with the key, from `openssl rand -hex 32`. Keep it outside the cluster: nothing can be restored without it.
     #[arg(long, value_name = "FILE")]
-    key_file: PathBuf,
+    key_file: Option<PathBuf>,
     /// The name of the schedule. A cluster can have several.
     #[arg(long, default_value = NAME)]
     name: Name,
-    /// The times, as in a crontab.
-    #[arg(long, value_name = "EXPRESSION", default_value = "0 3 * * *")]
-    cron: String,
+    /// The times, as in a crontab [at first: "0 3 * * *"].
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Option<String>,
     /// Or the time between two backups, such as 6h.
     #[arg(long, value_name = "TIME", conflicts_with = "cron")]
     every: Option<Span>,
-    /// The time zone of the times, and of the days that are kept.
-    #[arg(long, value_name = "ZONE", default_value = "UTC")]
-    time_zone: String,
-    /// Keep so many of the newest backups.
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    keep_last: u32,
-    /// Also keep the newest backup of so many days.
-    #[arg(long, value_name = "N", default_value_t = 7)]
-    keep_daily: u32,
-    /// Also keep the newest backup of so many weeks.
-    #[arg(long, value_name = "N", default_value_t = 4)]
-    keep_weekly: u32,
-    /// Also keep the newest backup of so many months.
-    #[arg(long, value_name = "N", default_value_t = 6)]
-    keep_monthly: u32,
+    /// The time zone of the times, and of the days that are kept [at first: UTC].
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
+    /// Keep so many of the newest backups [at first: 3].
+    #[arg(long, value_name = "N")]
+    keep_last: Option<u32>,
+    /// Also keep the newest backup of so many days [at first: 7].
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u32>,
+    /// Also keep the newest backup of so many weeks [at first: 4].
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+    /// Also keep the newest backup of so many months [at first: 6].
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u32>,
     /// Copy only the records, as `cluster backup --without-store` does.
-    #[arg(long)]
-    without_store: bool,
-    /// Do not wait for the first backup.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    without_store: Option<bool>,
+    /// Do not wait for the backup.
     #[arg(long)]
     detach: bool,
+}
+
+impl Set {
+    /// Returns the schedule, and the backups that its place is known to have.
+    async fn apply(self, client: &ClusterClient) -> Result<(RecordOf<BackupSchedule>, Vec<Kept>)> {
+        let former = match client.record::<BackupSchedule>(self.name.as_str()).await {
+            Err(ClientError::NotFound(_)) => None,
+            found => Some(found?),
+        };
+        if former.is_none() && (self.place.is_none() || self.key_file.is_none()) {
+            return Err(CliError::usage(format!(
+                "there is no backup schedule `{}` yet: give its place and --key-file",
+                self.name
+            )));
+        }
+        let first = || BackupSpec {
+            place: String::new(),
+            key: String::new(),
+            cron: Some("0 3 * * *".into()),
+            every: None,
+            time_zone: "UTC".into(),
+            keep: Keep { last: 3, daily: 7, weekly: 4, monthly: 6 },
+            without_store: false,
+        };
+        let mut spec = former.as_ref().map_or_else(first, |it| it.spec.clone());
+        if let Some(place) = self.place {
+            let place = match Folder::path(&place) {
+                Some(path) => std::path::absolute(path).or_usage(&place)?.display().to_string(),
+                None => place,
+            };
+            place.trim_end_matches('/').clone_into(&mut spec.place);
+        }
+        if let Some(file) = &self.key_file {
+            let hint = |error: StoreError| {
+                CliError::from(error).with_hint("`openssl rand -hex 32` makes a new one")
+            };
+            spec.key = client.seal(KEY_NAME, &read_key(file).map_err(hint)?).await?;
+        }
+        if self.cron.is_some() || self.every.is_some() {
+            (spec.cron, spec.every) = (self.cron, self.every);
+        }
+        spec.time_zone = self.time_zone.unwrap_or(spec.time_zone);
+        spec.without_store = self.without_store.unwrap_or(spec.without_store);
+        spec.keep = Keep {
+            last: self.keep_last.unwrap_or(spec.keep.last),
+            daily: self.keep_daily.unwrap_or(spec.keep.daily),
+            weekly: self.keep_weekly.unwrap_or(spec.keep.weekly),
+            monthly: self.keep_monthly.unwrap_or(spec.keep.monthly),
+        };
+        let expected =
+            former.as_ref().map_or(Expected::Absent, |it| Expected::Revision(it.revision));
+        let applied = client.apply::<BackupSchedule>(self.name, &spec, BTreeMap::new(), expected);
+        let known = former.filter(|it| it.spec.place == spec.place).map(|it| it.status.kept);
+        Ok((applied.await?, known.unwrap_or_default()))
+    }
+}
+
+/// Warns of those of `all` that are gone after backups at the `coming` times. Returns their numbers.
+fn warn_of_deletions(spec: &BackupSpec, all: &[Kept], coming: &[u64]) -> Vec<u64> {
+    let doomed = spec.doomed(all, coming);
+    if let (Ok(times), Some(next), false) = (spec.times(), coming.last(), doomed.is_empty()) {
+        let next = times.show(*next);
+        eprintln!(
+            "warning: the next backup, at {next}, deletes these, unless you raise a --keep option before:"
+        );
+        doomed
+            .iter()
+            .for_each(|it| eprintln!("  backup {} of {}", it.number, times.show(it.created_ms)));
+    }
+    doomed.iter().map(|it| it.number).collect()
 }
 
 /// Runs a subcommand.
 pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
     let client = connect(global).await?.in_project("");
-    let (asked, is_detached) = match command {
+    // `known` is `None` unless this may be a change.
+    let (asked, known, is_detached) = match command {
         Schedule::Run { name, detach } => {
-            (client.update::<BackupSchedule, CliError>(&name, |_| Ok(())).await?, detach)
+            (client.update::<BackupSchedule, CliError>(&name, |_| Ok(())).await?, None, detach)
         }
         Schedule::Set(set) => {
-            let place = match Folder::path(&set.place) {
-                Some(path) => std::path::absolute(path).or_usage(&set.place)?.display().to_string(),
-                None => set.place,
-            };
-            let (last, daily) = (set.keep_last, set.keep_daily);
-            let spec = BackupSpec {
-                place: place.trim_end_matches('/').to_owned(),
-                key: client.seal(KEY_NAME, &store::repository::read_key(&set.key_file)?).await?,
-                cron: Some(set.cron).filter(|_| set.every.is_none()),
-                every: set.every,
-                time_zone: set.time_zone,
-                keep: Keep { last, daily, weekly: set.keep_weekly, monthly: set.keep_monthly },
-                without_store: set.without_store,
-            };
-            let applied =
-                client.apply::<BackupSchedule>(set.name, &spec, BTreeMap::new(), Expected::Any);
-            (applied.await?, set.detach)
+            let is_detached = set.detach;
+            let (asked, known) = set.apply(&client).await?;
+            let known = (!asked.status.is_settled).then_some(known);
+            (asked, known, is_detached)
         }
     };
     let RecordOf::<BackupSchedule> { id, revision, spec, .. } = asked;
     let mut document = json!({ "name": id, "place": spec.place });
+    // Before the wait, which can be long.
+    if let Some(known) = known.as_ref().filter(|it| !it.is_empty()) {
+        let now = api::now_ms();
+        let next = spec.times().ok().and_then(|it| it.after(now)).unwrap_or(now);
+        document["next_deletes"] = json!(warn_of_deletions(&spec, known, &[now, next]));
+    }
     let begun = format!("making a backup in `{}`", output::cell(&spec.place));
     if is_detached {
         let text = format!("{begun}; `cluster backup-schedule list` says how it goes");
@@ -123,6 +192,13 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
         let text = format!("backup schedule `{id}` was stopped or deleted meanwhile");
         return Err(CliError::new(ExitClass::Conflict, text));
     };
+    if known.is_some_and(|it| it.is_empty()) {
+        let next = Vec::from_iter(status.next_ms);
+        document["next_deletes"] = json!(warn_of_deletions(&spec, &status.kept, &next));
+    }
+    if let Some((found, advice)) = status.damage() {
+        eprintln!("warning: {}; {advice}", output::cell(&found));
+    }
     let Some(made) = status.newest().filter(|_| status.failure.is_none()) else {
         let hint = format!(
             "the schedule stays, and tries again; `cluster backup-schedule run {id}` does so at once"
@@ -138,6 +214,10 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
         output::bytes(status.written),
         status.kept.len(),
         next.unwrap_or_else(|| "no time".into())
+    );
+    let Keep { last, daily, weekly, monthly } = spec.keep;
+    let text = format!(
+        "{text}\nits rules: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
     );
     (document["number"], document["bytes"]) = (json!(made.number), json!(made.bytes));
     (document["written"], document["kept"]) = (json!(status.written), json!(status.kept.len()));

@@ -10,11 +10,12 @@ use coordinator_core::kinds::backup::{BackupSchedule, KEY_NAME, Kept, Made};
 use coordinator_core::kinds::team::places;
 use coordinator_core::moved::Base;
 use sagemaker::ApiOptions;
-use store::repository::{Head, Repository, Writer};
+use store::repository::{Head, Heads, Repository, Writer};
 use store::{Store, StoreKey};
 
 use super::copy::{Target, copy};
 use super::folder::{BUCKETS, MANIFEST, Manifest, RECORDS, Sum, open_raw, token_id};
+use super::losses::Former;
 use super::{is_empty, open_place};
 use crate::commands::team;
 use crate::error::{CliError, Context, Result};
@@ -35,9 +36,19 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
     let repository = open(options, &from, &schedule).await?;
     let records = client.backup().await?.records;
     let records = coordinator::unpack_records(&records).map_err(CliError::internal)?;
-    let cluster = Base::of(&records).map(|base| base.mark).unwrap_or_default();
+    let base = Base::of(&records);
+    let cluster = base.as_ref().map(|base| base.mark.clone()).unwrap_or_default();
     let mut heads = repository.heads().await?;
-    check(&schedule, heads.last(), &cluster)?;
+    check(&schedule, &heads, &cluster)?;
+    let former = Former::read(&repository, &heads, base.as_ref()).await?;
+    if spec.without_store && former.as_ref().is_some_and(Former::has_store) {
+        let text = format!(
+            "`{}` has backups with the store, which those without it would replace: choose another place, or set \
+             --without-store=false",
+            spec.place
+        );
+        return Err(CliError::new(ExitClass::Conflict, text));
+    }
     // Only if it is open, because each change is in the audit log.
     let (uri, closed) = (team::address_of(&spec.place)?, places::all(&records));
     let mut needed = closed.clone();
@@ -46,16 +57,11 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
         team::close(client, &uri).await?;
     }
 
-    let mut writer = Writer::begin(&repository, heads.last()).await?;
+    let mut writer = Writer::begin(&repository, &heads).await?;
     let (key, has_store) = (StoreKey::load(&section.encryption)?, !spec.without_store);
     let mut copied = copy(client, (from, key), Target::Repository(&mut writer), has_store).await?;
-    // Copies of a wrong store must not replace real backups. A new cluster may not have written its mark yet.
-    if has_store
-        && !heads.is_empty()
-        && let Some(mark) = Base::of(&records).map(|base| base.mark_key())
-        && !copied.objects.keys().any(|found| found.starts_with(mark.as_str()))
-    {
-        copied.missing.push(format!("`{mark}`, so the store was emptied, not mounted or another"));
+    if let Some(former) = former.filter(|_| has_store && copied.missing.is_empty()) {
+        copied.missing.extend(former.lost(client, &copied.objects).await?);
     }
     let manifest = Manifest {
         created_ms: api::now_ms(),
@@ -72,27 +78,48 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
     writer.put(BUCKETS, &serde_json::to_vec(&copied.buckets).or_internal(BUCKETS)?).await?;
     writer.put(RECORDS, &copied.reply.records).await?;
     writer.put(MANIFEST, &manifest.pack()?.1).await?;
-    let (head, written) = writer.finish(cluster, copied.missing).await?;
+    let (head, written) = writer.finish((cluster, manifest.token_id), copied.missing).await?;
 
-    heads.push(head.clone());
-    let mut kept = Vec::from_iter(heads.iter().map(kept));
-    if !head.missing.is_empty() {
-        let problem = format!("backup {} lacks {}", head.number, head.missing.join(", "));
-        return Ok(Made { kept, written, problem: Some(problem) });
+    let (number, missing) = (head.number, head.missing.join(", "));
+    heads.readable.push(head);
+    if !missing.is_empty() {
+        let problem = Some(format!("backup {number} lacks {missing}"));
+        return Ok(Made { kept: kept(&heads), written, problem });
     }
-    let stay = spec.keep.select(&kept, &spec.times().map_err(CliError::usage)?);
-    let gone =
-        Vec::from_iter(kept.extract_if(.., |it| !stay.contains(&it.number)).map(|it| it.number));
-    let problem = repository.prune(head.number, &gone).await.err().map(|error| {
-        format!("backup {} was made, but older ones cannot be deleted: {error}", head.number)
-    });
-    Ok(Made { kept, written, problem })
+    // The rules may have changed meanwhile.
+    let now = client.record::<BackupSchedule>(id).await?;
+    let may_delete = schedule.status.is_settled && now.spec == *spec;
+    let choose = |heads: &Heads| {
+        let all = if may_delete { kept(heads) } else { Vec::new() };
+        Vec::from_iter(spec.doomed(&all, &[]).iter().map(|it| it.number))
+    };
+    Ok(match repository.prune(number, choose).await {
+        Ok(left) => {
+            let unread = |error| format!("backup {number} cannot be read: {error}");
+            Made { kept: kept(&left), written, problem: left.damaged.get(&number).map(unread) }
+        }
+        Err(error) => {
+            let text =
+                format!("backup {number} was made, but older ones cannot be deleted: {error}");
+            Made { kept: kept(&heads), written, problem: Some(text) }
+        }
+    })
 }
 
-/// What a schedule says about a backup.
-pub(super) fn kept(head: &Head) -> Kept {
-    let Head { number, created_ms, bytes, .. } = *head;
-    Kept { number, created_ms, bytes, is_whole: head.missing.is_empty() }
+/// What a schedule says about the backups, the oldest first.
+pub(super) fn kept(heads: &Heads) -> Vec<Kept> {
+    let readable = heads.readable.iter().map(|head| {
+        let Head { number, created_ms, bytes, .. } = *head;
+        Kept { number, created_ms, bytes, is_whole: head.missing.is_empty(), damage: None }
+    });
+    let damaged = heads.damaged.iter().map(|(&number, error)| Kept {
+        number,
+        damage: Some(error.to_string()),
+        ..Kept::default()
+    });
+    let mut all = Vec::from_iter(readable.chain(damaged));
+    all.sort_by_key(|it| it.number);
+    all
 }
 
 /// Opens the place. The first backup finds it empty.
@@ -103,16 +130,17 @@ async fn open(
 ) -> Result<Repository> {
     let place = schedule.spec.place.as_str();
     let unreadable = || {
-        let text = "the key of the backups cannot be decrypted: repeat `cluster backup-schedule set` with all its options";
+        let text = "the key of the backups cannot be decrypted: give it again with `cluster backup-schedule set --key-file FILE`";
         CliError::usage(text)
     };
     let key = store::open_for(None, &options.keys, KEY_NAME, &schedule.spec.key);
     let key = key.ok_or_else(unreadable)?;
     let top = open_place(&options.store, store, &options.store.uri, place)?.top;
     if Repository::is_at(&top).await? {
-        return Ok(Repository::open(top, &key).await?);
+        let advice = "give their key; a new key needs a new place";
+        return Ok(Repository::open(top, &key, advice).await?);
     }
-    check(schedule, None, "")?;
+    check(schedule, &Heads::default(), "")?;
     if !is_empty(&top, place).await? {
         let text = format!("`{place}` has other files: a schedule needs a place of its own");
         return Err(CliError::new(ExitClass::Conflict, text));
@@ -120,16 +148,16 @@ async fn open(
     Ok(Repository::create(top, &key).await?)
 }
 
-/// Refuses a place that is not the one of the last time. `newest`: the newest backup there.
-fn check(schedule: &RecordOf<BackupSchedule>, newest: Option<&Head>, cluster: &str) -> Result<()> {
+/// Refuses a place that is not the one of the last time.
+fn check(schedule: &RecordOf<BackupSchedule>, heads: &Heads, cluster: &str) -> Result<()> {
     let (place, last) = (&schedule.spec.place, schedule.status.kept.last().map(|it| it.number));
     let text = match last {
-        _ if newest.is_some_and(|it| it.cluster != cluster) => {
+        _ if heads.readable.last().is_some_and(|it| it.cluster != cluster) => {
             format!("`{place}` has the backups of another cluster: choose another place")
         }
-        Some(number) if newest.is_none_or(|it| it.number < number) => format!(
+        Some(number) if heads.newest() < Some(number) => format!(
             "`{place}` lacks backup {number}, which was made there: a folder must be mounted on all coordinators; if it was \
-             deleted on purpose, repeat `cluster backup-schedule set` with all its options"
+             deleted on purpose, run `cluster backup-schedule set --key-file FILE`"
         ),
         _ => return Ok(()),
     };
