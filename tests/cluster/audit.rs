@@ -1,30 +1,22 @@
 //! The audit log, and what an encrypted store hides.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::common::{
-    ask, ask_json, eventually, free_ports, repository, roles, scratch, small_job, submit, up,
-    up_with_config,
+    ask, ask_json, eventually, files_below, free_ports, json_lines, repository, roles, scratch,
+    small_job, submit, up, up_with_config,
 };
 use crate::sagemaker::{client, python};
 
 const SECRET: &str = "not-for-the-log";
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let inside = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut all: Vec<_> =
-        inside.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
-    all.sort();
-    all
-}
-
 fn search(at: &Path, filter: &[&str]) -> Vec<Value> {
     let found = ask_json(at, &[&["audit"], filter].concat()).expect_code(0).stdout;
-    found.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    json_lines(&found)
 }
 
 fn texts(entries: &[Value], field: &str) -> Vec<String> {
@@ -82,7 +74,7 @@ fn a_changed_or_removed_entry_is_found_and_a_restored_cluster_continues_the_chai
     );
 
     // Anybody can compute the chain.
-    let objects = files(&dir.join("store/audit"));
+    let objects = files_below(&dir.join("store/audit"));
     let text: String = objects.iter().map(|it| fs::read_to_string(it).expect("read")).collect();
     let last = text.lines().fold(String::new(), |previous, line| {
         assert_eq!(serde_json::from_str::<Value>(line).expect("JSON")["previous"], previous);
@@ -170,7 +162,8 @@ fn an_encrypted_store_hides_logs_and_buckets_and_its_key_is_renewed_while_it_run
         let log = ask(dir, &["logs", name]).expect_code(0).stdout;
         assert!(log.contains("step 2"), "{log}");
     }
-    let stored = ["jobs", "audit", "buckets/data"].map(|it| files(&dir.join("store").join(it)));
+    let stored =
+        ["jobs", "audit", "buckets/data"].map(|it| files_below(&dir.join("store").join(it)));
     assert!(stored[0].iter().any(|path| path.to_string_lossy().contains("/logs/")));
     for path in stored.concat().iter().filter(|path| !path.ends_with("old.txt")) {
         assert!(fs::read(path).expect("read").starts_with(b"COHORT\xe5"), "{}", path.display());

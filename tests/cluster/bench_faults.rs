@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::common::{Finished, cluster, run, scratch, small_job};
+use crate::common::{Finished, cluster, json_lines, run, scratch, small_job};
 use serde_json::Value;
 
 fn bench(folder: &Path, arguments: &[&str]) -> Finished {
@@ -18,8 +18,7 @@ fn each_fault_is_got_over_in_place_and_timed() {
         let folder = &*scratch();
         let finished = bench(folder, &["recovery", "--faults", "2", "--fault", fault]);
         let finished = finished.expect_code(0);
-        let reports: Vec<Value> =
-            finished.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        let reports: Vec<Value> = json_lines(&finished.stdout);
         assert_eq!(reports.iter().map(|report| &report["fault"]).collect::<Vec<_>>(), events);
         for report in reports {
             assert_eq!((&report["faults"], &report["survivors_lost"]), (&2.into(), &0.into()));

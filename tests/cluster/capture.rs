@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::common::{command, eventually, run, scratch, up_with_slots};
+use crate::common::{command, eventually, json_lines, run, scratch, up_with_slots};
 
 const HANDLER: &str = r#"
 def model_fn(folder): pass
@@ -16,7 +16,7 @@ def transform_fn(model, body, kind, accept): return str(sum(map(int, body.split(
 fn lines(folder: &Path) -> Vec<Value> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let of = |path: std::path::PathBuf| match fs::read_to_string(&path) {
-        Ok(text) => text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect(),
+        Ok(text) => json_lines(&text),
         Err(_) => lines(&path),
     };
     entries.flat_map(of).collect()

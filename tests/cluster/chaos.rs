@@ -4,8 +4,8 @@ use std::path::Path;
 
 use crate::common::moto::{self, Moto};
 use crate::common::{
-    KEEP_STOPPED_RANKS, Running, ask, ask_json, eventually, free_ports, roles, scratch, small_job,
-    start, status, submit, up, up_with_config, wait_for_workers,
+    KEEP_STOPPED_RANKS, Running, ask, ask_json, eventually, free_ports, json_lines, roles, scratch,
+    small_job, start, status, submit, up, up_with_config, wait_for_workers,
 };
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -25,10 +25,6 @@ fn chaos(at: &Path, faults: &str, every: &str, more: &[&str]) -> Running {
     start(at, &[&args, more].concat())
 }
 
-fn documents(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
-}
-
 #[test]
 fn a_job_that_is_struck_again_and_again_succeeds() {
     let folder = &*scratch();
@@ -38,7 +34,7 @@ fn a_job_that_is_struck_again_and_again_succeeds() {
     following.wait_for_step(3);
     let args = ["chaos", "run", "--seed", "1", "--duration", "10s", "--every", "1s"];
     let ended = ask_json(&dir, &args).expect_code(0);
-    let documents = documents(&ended.stdout);
+    let documents = json_lines(&ended.stdout);
     assert_eq!(documents[0]["event"], "plan");
     let faults: Vec<&Value> = documents.iter().filter(|d| d["event"] == "fault").collect();
     let last = documents.last().expect("the end");
@@ -135,7 +131,7 @@ fn coordinators_are_killed_as_long_as_a_majority_is_left() {
     following.wait_for_step(3);
 
     let ended = chaos(&client, "kill-coordinator", "200ms", &[]).finish().expect_code(0);
-    let documents = documents(&ended.stdout);
+    let documents = json_lines(&ended.stdout);
     let end = documents.last().expect("the end");
     assert_eq!((&end["event"], &end["struck"]), (&"end".into(), &1.into()), "{ended:?}");
     let faults = documents.iter().filter(|document| document["event"] == "fault");

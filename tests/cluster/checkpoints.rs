@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use crate::common::{Running, ask, eventually, run, scratch, small_job, submit, submit_local, up};
+use crate::common::{
+    Running, ask, eventually, json_lines, run, scratch, small_job, submit, submit_local, up,
+};
 
 /// The folder of a checkpoint that the small job saved in its first generation.
 fn checkpoint(dir: &Path, step: u64) -> PathBuf {
@@ -41,8 +43,7 @@ fn one_that_is_damaged_or_gone_hides_none_of_the_others() {
     assert!(verified.stderr.contains("job `small` has 2 damaged checkpoints"), "{verified:?}");
 
     let verified = ask(&dir, &["checkpoint", "verify", "small", "--json"]).expect_code(9);
-    let told: Vec<serde_json::Value> =
-        verified.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let told: Vec<serde_json::Value> = json_lines(&verified.stdout);
     let verdicts: Vec<(Option<u64>, Option<bool>)> =
         told.iter().map(|line| (line["step"].as_u64(), line["report"]["ok"].as_bool())).collect();
     let expected = [(Some(5), Some(false)), (Some(10), Some(false)), (Some(15), Some(true))];

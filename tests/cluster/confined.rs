@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::unistd::geteuid;
 
 use crate::common::{
-    Finished, ask, command, eventually, run, scratch, small_job, up, up_with_config,
+    Finished, ask, command, does, eventually, run, scratch, small_job, up, up_with_config,
 };
 
 /// Says of each of its arguments, a line for a shell, whether it works. It numbers them, because the worker expands them.
@@ -41,10 +41,6 @@ print "host ", (IO::Socket::INET->new("127.0.0.1:$ARGV[0]") ? "reached" : "not r
 open(my $devices, "<", "/proc/net/dev");
 print "interfaces ", join(" ", grep { /^(lo|eth\d)$/ } map { /(\w+):/ } <$devices>), "\n";
 "#;
-
-fn does(dir: &Path, line: &str) -> Finished {
-    ask(dir, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 fn write(path: &Path, text: &str) {
     fs::create_dir_all(path.with_file_name("")).expect("created");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use api::Secret;
@@ -13,7 +13,7 @@ use client::{ClientError, ClusterClient};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::common::{self, ask, ask_json, eventually, roles, scratch, up};
+use crate::common::{self, ask, ask_json, eventually, files_below, roles, scratch, up};
 
 fn connect(
     addresses: &[api::Address],
@@ -39,9 +39,8 @@ async fn create(client: &ClusterClient, title: &str) -> String {
 /// The number of objects in a folder, and in the folders in it. A writer that is killed leaves `NAME#1`, which is none.
 fn files(folder: &Path) -> usize {
     let is_object =
-        |path: &Path| !path.file_name().expect("a name").to_string_lossy().contains('#');
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.map(|path| if path.is_dir() { files(&path) } else { is_object(&path).into() }).sum()
+        |path: &&PathBuf| !path.file_name().expect("a name").to_string_lossy().contains('#');
+    files_below(folder).iter().filter(is_object).count()
 }
 
 #[test]

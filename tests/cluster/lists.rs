@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::common::{ask, ask_json, scratch, start, up_with_config};
+use crate::common::{ask, ask_json, json_lines, scratch, start, up_with_config};
 
 #[test]
 fn runs_are_filtered_sorted_paged_and_watched() {
@@ -12,7 +12,7 @@ fn runs_are_filtered_sorted_paged_and_watched() {
     let told = |args: &[&str]| ask(&dir, args).expect_code(0).stdout;
     let documents = |args: &[&str]| -> Vec<Value> {
         let lines = ask_json(&dir, args).expect_code(0).stdout;
-        lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+        json_lines(&lines)
     };
     let names = |args: &[&str]| {
         let all = documents(&[&["jobs", "--all"], args].concat());

@@ -14,8 +14,8 @@ use crate::common::roles::{
     make_certificates, start_coordinator, start_worker, start_worker_with, write_config,
 };
 use crate::common::{
-    Finished, Running, ask, ask_json, command, eventually, free_ports, run, scratch,
-    up_with_config, wait_for_workers,
+    Running, ask, ask_json, command, does, eventually, free_ports, run, scratch, up_with_config,
+    wait_for_workers,
 };
 
 /// A request for one object, with the keys in the variables.
@@ -32,10 +32,6 @@ echo has-written
 until "$COHORT_PROGRAM" job go >/dev/null 2>&1; do sleep 0.2; done
 s3 >"$CLUSTER_OUTPUT_DIR/note"
 "#;
-
-fn does(at: &Path, line: &str) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 /// Returns the key of a member of `vision`.
 fn turn_roles_on(at: &Path) -> String {

@@ -11,13 +11,9 @@ use serde_json::{Value, json};
 
 use crate::common::roles::{make_certificates, start_coordinator, start_worker, write_config};
 use crate::common::{
-    Running, ask, ask_json, command, eventually, free_ports, repository, run, scratch, start, up,
-    wait_for_workers,
+    Running, ask, ask_json, command, eventually, free_ports, json_lines, repository, run, scratch,
+    start, up, wait_for_workers,
 };
-
-fn lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
-}
 
 fn read(path: &str) -> String {
     fs::read_to_string(repository(path)).expect("readable")
@@ -44,7 +40,7 @@ fn lost_workers_stay_listed_also_if_the_leader_is_lost_with_them() {
     let wait_for = |states: &[&str]| {
         eventually(&format!("the states {states:?}"), || {
             let listed = ask_json(config, &["workers", "--all"]);
-            let all = if listed.code == 0 { lines(&listed.stdout) } else { Vec::new() };
+            let all = if listed.code == 0 { json_lines(&listed.stdout) } else { Vec::new() };
             all.iter()
                 .map(|it| it["state"].as_str().unwrap_or_default())
                 .eq(states.iter().copied())
@@ -84,7 +80,7 @@ fn the_workers_of_a_stopped_cluster_are_not_lost() {
     let dir = &folder.join("cluster");
     up(dir, &["--workers", "3"]).stop();
     let _up = up(dir, &[]);
-    let all = lines(&ask_json(dir, &["workers", "--all"]).expect_code(0).stdout);
+    let all = json_lines(&ask_json(dir, &["workers", "--all"]).expect_code(0).stdout);
     assert_eq!([&all[1]["state"], &all[2]["state"]], ["left", "left"]);
 }
 
@@ -99,7 +95,7 @@ fn a_file_makes_users_projects_and_quotas() {
         run(apply.args(flags).envs(key.map(|key| ("COHORT_KEY", key))))
     };
     let apply =
-        |text: &str, flags: &[&str]| lines(&apply_as(None, text, flags).expect_code(0).stdout);
+        |text: &str, flags: &[&str]| json_lines(&apply_as(None, text, flags).expect_code(0).stdout);
     let export = || ask(dir, &["team", "export"]).expect_code(0).stdout;
     let (example, empty) = (read("examples/team/team.toml"), export());
     let planned = apply(&example, &["--dry-run"]);
@@ -166,7 +162,7 @@ fn the_audit_log_is_followed_without_gaps_across_restarts() {
     fs::create_dir(folder.join("audit.partial")).expect("created");
     let with_cursor = ["audit", "--cursor", cursor.to_str().expect("UTF-8")];
     let numbers =
-        |text: &str| Vec::from_iter(lines(text).iter().filter_map(|it| it["number"].as_u64()));
+        |text: &str| Vec::from_iter(json_lines(text).iter().filter_map(|it| it["number"].as_u64()));
     let new = || numbers(&ask_json(config, &with_cursor).expect_code(0).stdout);
     wait_for_workers(config, 0);
     add("a");

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::{Finished, Running, cluster, command, repository, run, scratch};
+use crate::common::{Finished, Running, cluster, command, json_lines, repository, run, scratch};
 
 /// `PATH` with the uv of the tests.
 pub fn path_with_uv() -> OsString {
@@ -182,8 +182,7 @@ fn every_list_has_wheels_for_every_python_that_it_names() {
     };
     let printed = [10, 11, 12, 13, 14].map(start).map(|it| it.finish().expect_code(0).stdout);
     let printed = printed.join("\n");
-    let all: Vec<Value> =
-        printed.lines().map(|it| serde_json::from_str(it).expect("JSON")).collect();
+    let all: Vec<Value> = json_lines(&printed);
     assert!(all.len() > 80, "{printed}");
     for one in all {
         let (list, python) = (one["list"].as_str().expect("a name"), &one["python"]);

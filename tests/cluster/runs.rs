@@ -4,11 +4,13 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::common::{ask, ask_json, eventually, http, scratch, small_job, status, submit, up};
+use crate::common::{
+    ask, ask_json, eventually, http, json_lines, scratch, small_job, status, submit, up,
+};
 
 fn documents(dir: &Path, args: &[&str]) -> Vec<Value> {
     let lines = ask_json(dir, args).expect_code(0).stdout;
-    lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    json_lines(&lines)
 }
 
 #[test]

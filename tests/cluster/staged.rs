@@ -9,16 +9,12 @@ use serde_json::Value;
 
 use crate::common::moto::{self, Moto};
 use crate::common::{
-    Finished, ask, ask_json, eventually, free_ports, repository, roles, scratch, status,
+    Finished, ask, ask_json, does, eventually, free_ports, repository, roles, scratch, status,
     up_with_config, up_with_slots, wait_for_workers,
 };
 use crate::teams::login;
 
 const PLAIN: &str = include_str!("staged/plain.py");
-
-fn does(at: &Path, line: &str) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 /// Starts a command named `it`.
 fn detach(at: &Path, options: &str, program: &[&str]) {

@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::common::moto::{self, Moto};
 use crate::common::{
-    Finished, ask, ask_json, command, eventually, repository, run, scratch, up, up_with_slots,
+    Finished, ask, ask_json, command, eventually, json_lines, repository, run, scratch, up,
+    up_with_slots,
 };
 use crate::sagemaker::{client, python};
 
@@ -412,7 +413,7 @@ fn runs_of_a_schedule_that_overlap_are_alone_unless_they_share_the_folder() {
         run(command(dir, &words).current_dir(folder.join("user"))).expect_code(0);
         let runs = || -> Vec<Value> {
             let listed = ask_json(dir, &["jobs", "--all", "--tag", &format!("schedule={name}")]);
-            listed.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+            json_lines(&listed.stdout)
         };
         for count in 1..=2 {
             ask(dir, &["schedule", "trigger", name]).expect_code(0);

@@ -98,6 +98,11 @@ impl Finished {
     }
 }
 
+/// The document in each line.
+pub fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
 /// Runs a command to its end.
 pub fn run(command: &mut Command) -> Finished {
     Running::start(command).finish()
@@ -121,6 +126,16 @@ pub fn command(at: &Path, args: &[&str]) -> Command {
 /// Runs a [`command`] to its end.
 pub fn ask(at: &Path, args: &[&str]) -> Finished {
     run(&mut command(at, args))
+}
+
+/// [`ask`] with the words of a line.
+pub fn ask_line(at: &Path, line: &str) -> Finished {
+    ask(at, &Vec::from_iter(line.split(' ')))
+}
+
+/// The same for one that must succeed.
+pub fn does(at: &Path, line: &str) -> Finished {
+    ask_line(at, line).expect_code(0)
 }
 
 /// Runs a [`command`] with --json to its end.
@@ -392,6 +407,20 @@ pub fn try_http(
     let status = status.ok_or(std::io::ErrorKind::UnexpectedEof)?;
     let body = answer.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned());
     Ok((status, body))
+}
+
+/// The files below a folder, sorted. No link is followed.
+pub fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let mut all = Vec::new();
+    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        match entry.file_type() {
+            Ok(kind) if kind.is_dir() => all.extend(files_below(&entry.path())),
+            Ok(kind) if kind.is_file() => all.push(entry.path()),
+            _ => {}
+        }
+    }
+    all.sort();
+    all
 }
 
 /// Changes one byte in the middle of a file.

@@ -10,8 +10,8 @@ use nix::unistd::Pid;
 use crate::common::moto::{Moto, put};
 use crate::common::network::own_network;
 use crate::common::{
-    Finished, Running, ask, command, eventually, run, scratch, small_job, start,
-    undisturbed_digest, up_with_config, up_with_slots,
+    Running, ask, command, does, eventually, run, scratch, small_job, start, undisturbed_digest,
+    up_with_config, up_with_slots,
 };
 
 const LINE: &str = "name = \"line\"\nalgorithm = \"linear-learner\"\n[channels]\ntrain = { uri = \"train.csv\" }\n\
@@ -25,10 +25,6 @@ def transform_fn(model, body, content_type, accept):
     sees = any(b"replica" in open(f"/proc/{it}/cmdline", "rb").read().split(b"\0") for it in own)
     return f"user {model}, sees its replica: {sees}", "text/plain"
 "#;
-
-fn does(dir: &Path, line: &str) -> Finished {
-    ask(dir, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 /// Gives a cluster strict roles, and the projects `a` and `b`, each with a folder and a bucket.
 fn add_projects(folder: &Path, dir: &Path) {
