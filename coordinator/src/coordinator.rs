@@ -332,6 +332,7 @@ impl Coordinator {
             cluster_id: config.cluster.id.clone(),
             token: TokenCheck::new(keys),
             index,
+            gc: gc.clone(),
             validate,
             leaderships: leaderships.clone(),
             peers,

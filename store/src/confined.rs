@@ -4,6 +4,8 @@
 //! those that leave the project. Then it opens the files only on a thread that the kernel confines to what was found. Without
 //! Landlock, a link that appears between the two steps is followed.
 //!
+//! All this needs strict roles. Otherwise a task refuses only a path that leads into the cluster's own files.
+//!
 //! Only the cluster writes in the folder of the store. There, as in S3, the address alone decides.
 
 mod landlock;
@@ -97,15 +99,30 @@ fn for_path(path: &Path) -> Option<Arc<Confinement>> {
     current().filter(|task| !task.is_stored(path))
 }
 
+/// The same, if the path needs a sandbox.
+fn for_sandbox(path: &Path) -> Result<Option<Arc<Confinement>>, StoreError> {
+    check_path(path)?;
+    Ok(for_path(path).filter(|task| task.reach.is_strict))
+}
+
 impl Confinement {
     fn is_stored(&self, path: &Path) -> bool {
         self.store.strip_prefix("file://").is_some_and(|store| path.starts_with(store))
             && path.components().all(|part| part != Component::ParentDir)
     }
 
+    /// Whether a path without links is among the cluster's own files. The buckets of a folder store have those of users.
+    fn is_closed(&self, real: &Path) -> bool {
+        let store = self.store.strip_prefix("file://").map(|it| resolve(Path::new(it)));
+        let mut denied = self.reach.denied.iter().filter_map(|it| it.strip_prefix("file://"));
+        denied.any(|it| real.starts_with(it))
+            && !store.is_some_and(|it| real.starts_with(it.join("buckets")))
+    }
+
     /// `real`: where the path leads.
     fn judge(&self, path: &Path, real: &Path) -> Result<(), StoreError> {
-        if self.reach.contains(&format!("file://{}", real.display())) {
+        let uri = format!("file://{}", real.display());
+        if self.reach.contains(&uri) || (!self.reach.is_strict && !self.is_closed(real)) {
             return Ok(());
         }
         let (project, link) =
@@ -142,7 +159,6 @@ impl Confinement {
 
     /// Opens a folder, and creates what is missing of it without following a further link.
     fn create(&self, folder: &Path) -> Result<File, StoreError> {
-        self.judge(folder, &resolve(folder))?;
         let failed = |error| StoreError::host(folder, &error);
         let present = |it| Some((locate(it, O_DIRECTORY).ok()?, folder.strip_prefix(it).ok()?));
         let found = folder.ancestors().find_map(present);
@@ -196,7 +212,7 @@ fn real_path(opened: &File) -> io::Result<PathBuf> {
     descriptor(opened).read_link()
 }
 
-/// Runs work on a thread that can open only some files. Outside of a confined task, it runs the work as it is.
+/// Runs work on a thread that can open only some files. Outside of a task with strict roles, it runs the work as it is.
 pub struct Sandbox(Option<Rules>);
 
 impl Sandbox {
@@ -217,7 +233,7 @@ impl Sandbox {
     }
 
     fn of_readable(path: &Path, follows_links: bool) -> Result<Self, StoreError> {
-        let Some(task) = for_path(path) else { return Ok(Self(None)) };
+        let Some(task) = for_sandbox(path)? else { return Ok(Self(None)) };
         let failed = |error| StoreError::host(path, &error);
         let rules = Rules::new().map_err(failed)?;
         let (mut links, mut seen) = (vec![path.to_owned()], BTreeSet::new());
@@ -241,7 +257,7 @@ impl Sandbox {
 
     /// For changing what is below a folder, which a confined task creates here. `own`: a folder of the task itself.
     pub(crate) fn writing(folder: &Path, own: Option<&Path>) -> Result<Self, StoreError> {
-        let Some(task) = for_path(folder) else { return Ok(Self(None)) };
+        let Some(task) = for_sandbox(folder)? else { return Ok(Self(None)) };
         let failed = |error| StoreError::host(folder, &error);
         let (opened, rules) = (task.create(folder)?, Rules::new().map_err(failed)?);
         let own = own.map(|it| locate(it, O_DIRECTORY)).transpose().map_err(failed)?;
@@ -307,7 +323,7 @@ mod tests {
             fs::write(at(name).join("file"), name).expect("written");
         }
         let allowed = vec![crate::reach::address(&at("own"))];
-        let reach = Reach { project: "a".into(), allowed, denied: Vec::new() };
+        let reach = Reach { project: "a".into(), allowed, denied: Vec::new(), is_strict: true };
         within(Some(Arc::new(Confinement { reach, store: String::new(), rule: None })), || {
             let reading = Sandbox::reading(&at("own/data")).expect("its own");
             let writing = Sandbox::writing(&at("own/data"), None).expect("its own");

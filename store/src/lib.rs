@@ -65,8 +65,10 @@ pub use s3::settle_s3;
 pub use storage_class::move_to_class;
 pub use store::{ObjectInfo, Store, retry, with_retries};
 pub use streams::Opened;
-pub use trees::import::{import_model, import_weights, join_models, sha256_of};
+pub use trees::import::{complete_import, import_model, import_weights, join_models, sha256_of};
 pub use trees::saved::EXIT_MESSAGE;
-pub use trees::source::{delete_old_sources, largest, restore_source, save_source};
+pub use trees::source::{
+    delete_old_sources, keys_of_new_source, keys_of_source, largest, restore_source, save_source,
+};
 pub use trees::tree::{Entry, Locate, StoredFile, Tree};
 pub use upload::{copy_file_to_store, copy_to_store};

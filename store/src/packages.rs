@@ -17,6 +17,10 @@ fn key(digest: &str) -> String {
     format!("packages/{digest}.txt")
 }
 
+fn digest_of(text: &[u8]) -> String {
+    blake3::hash(text).to_hex()[..32].to_owned()
+}
+
 /// Writes a list, unless the store has it.
 ///
 /// # Errors
@@ -24,7 +28,7 @@ fn key(digest: &str) -> String {
 pub async fn save_packages(store: &Store, packages: &Packages) -> Result<PackageList, StoreError> {
     let text: String =
         packages.iter().map(|(name, version)| format!("{name}=={version}\n")).collect();
-    let digest = blake3::hash(text.as_bytes()).to_hex()[..32].to_owned();
+    let digest = digest_of(text.as_bytes());
     let (key, text) = (key(&digest), Bytes::from(text));
     if store.size(&key).await.is_err() {
         with_retries(|| store.put(&key, text.clone())).await?;
@@ -44,6 +48,8 @@ pub fn read_packages<'a, 'b>(
 
 async fn read(store: &Store, digest: String) -> Option<(String, Packages)> {
     let text = store.get_bounded(&key(&digest), LIST_BYTES_MAX).await.ok()?;
+    // The workers of all projects can write these lists.
+    let text = Some(text).filter(|text| digest_of(text) == digest)?;
     let lines = str::from_utf8(&text).ok()?.lines().filter_map(|line| line.split_once("=="));
     Some((digest, lines.map(|(name, version)| (name.to_owned(), version.to_owned())).collect()))
 }

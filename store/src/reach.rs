@@ -53,7 +53,7 @@ pub fn of(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
         }
         denied.push("s3://cohort/projects/".to_owned());
     }
-    Reach { project: tenant.project.clone(), allowed, denied }
+    Reach { project: tenant.project.clone(), allowed, denied, is_strict: tenant.is_strict }
 }
 
 /// The keys that a task uses in the store, each with whether it is written. Those of folders end with a slash.

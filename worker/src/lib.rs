@@ -22,6 +22,7 @@ mod prometheus;
 mod provenance;
 mod rules;
 mod session;
+mod stores;
 mod tasks;
 mod tenant;
 mod tracking;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::config::StoreSection;
 use api::protocol::session::RankReport;
 use api::provenance::Provenance;
 use api::spec::buckets::Selection;
@@ -98,16 +99,17 @@ impl Inquiry {
         }
     }
 
-    /// Begins, when the process has started.
+    /// Begins, when the process has started. `stores`: the worker's for this task, and how the process reaches its data.
     pub(crate) fn start(
         self,
         shared: Arc<Surroundings>,
+        stores: (Store, StoreSection),
         acting: Acting,
         report: impl Fn(RankReport) + Send + 'static,
     ) -> Inquiring {
         let (has_ended, gives_up) = (CancellationToken::new(), CancellationToken::new());
         let is_alone = self.is_alone;
-        let work = self.run(shared, acting, has_ended.clone(), gives_up.clone(), report);
+        let work = self.run(shared, stores, acting, has_ended.clone(), gives_up.clone(), report);
         Inquiring {
             work: AbortOnDropHandle::new(tokio::spawn(work)),
             has_ended,
@@ -119,18 +121,19 @@ impl Inquiry {
     async fn run(
         self,
         shared: Arc<Surroundings>,
+        (store, data): (Store, StoreSection),
         acting: Acting,
         has_ended: CancellationToken,
         gives_up: CancellationToken,
         report: impl Fn(RankReport),
     ) {
         let Self { channels, selections, source, prepared, prefix, .. } = self;
-        let (store, parts) = (shared.folders.store(), FuturesUnordered::new());
+        let parts = FuturesUnordered::new();
         let version = Provenance { version: Some(shared.version.clone()), ..Provenance::default() };
         parts.push(async { Part::Other(version) }.boxed());
         for (name, uri) in channels {
             let selection = selections.get(&name).cloned();
-            let digest = digest_channel(uri.clone(), selection, shared.store.clone());
+            let digest = digest_channel(uri.clone(), selection, data.clone());
             // A channel without a digest is recorded, too.
             let digest = gives_up.clone().run_until_cancelled_owned(digest);
             let data = digest.map(move |it| Dataset::of_channel(&name, &uri, it.and_then(known)));
@@ -138,7 +141,7 @@ impl Inquiry {
         }
         let own = store.clone().for_project(&prefix);
         let source = source.map(|it| of_source(own, it, shared.folders.root()).boxed());
-        let prepared = prepared.map(|file| of_program(acting.store(store), file, has_ended));
+        let prepared = prepared.map(|file| of_program(acting.store(&store), file, has_ended));
         let prepared = prepared.map(|found| async move { acting.run(found).await }.boxed());
         for other in source.into_iter().chain(prepared) {
             let other = gives_up.clone().run_until_cancelled_owned(other);

@@ -35,6 +35,7 @@ use crate::output::flight::FlightKeeper;
 use crate::output::spool::Spooler;
 use crate::prometheus::Numbers;
 use crate::session::{Session, SessionOptions};
+use crate::stores::Stores;
 use crate::tasks::agent::Agent;
 use crate::tasks::app::Access;
 use crate::tasks::ledger::Ledger;
@@ -134,13 +135,12 @@ impl Worker {
         let store = Store::open(&config.store, &uri)?;
         let thread = |source| WorkerError::io("start a thread for", &options.dir, source);
         let spooler = Spooler::start(folder.logs(), config.worker.log_bytes.0).map_err(thread)?;
-        let flights = FlightKeeper::new(store.clone());
-        let archive = Archive::start(store.clone(), folder.logs(), spooler.grown.clone());
-        let folders = Arc::new(RunFolders::new(
-            options.dir.join("runs"),
-            store.clone(),
-            options.name.clone(),
-        ));
+        let section = store_for_ranks(config.store.clone(), uri);
+        let stores = Stores::new(store.clone(), section.clone(), folder.logs());
+        let flights = FlightKeeper::new(stores.clone());
+        let archive = Archive::start(stores.clone(), folder.logs(), spooler.grown.clone());
+        let folders =
+            Arc::new(RunFolders::new(options.dir.join("runs"), stores, options.name.clone()));
         let fences = Fences::new(&config.worker, Arc::clone(&folders));
         let examiner = Examiner::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());
@@ -170,7 +170,7 @@ impl Worker {
             scratch: options.dir.join("scratch"),
             program: options.program.clone(),
             data: DataPlane::of(config),
-            store: store_for_ranks(config.store.clone(), uri),
+            store: section,
             serve: config.serve.clone(),
             access,
             tracking_url: relay.url.clone(),

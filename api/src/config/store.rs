@@ -113,7 +113,7 @@ pub struct Issuer {
     pub key: Option<Secret>,
     /// Otherwise the file with a worker's key, which can be replaced while it runs.
     pub key_file: PathBuf,
-    /// What the leader has granted to a task; empty for a worker.
+    /// What the leader has granted to a task. A worker puts the id of the workload and a space before it, or leaves it empty.
     pub grant: String,
 }
 

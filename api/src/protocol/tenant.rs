@@ -81,6 +81,8 @@ pub struct Reach {
     pub allowed: Vec<String>,
     /// What is below them is not.
     pub denied: Vec<String>,
+    /// Whether the leader's tasks refuse the links that lead elsewhere.
+    pub is_strict: bool,
 }
 
 impl Reach {

@@ -183,6 +183,13 @@ impl Gate {
         self.noted(caller, what, "", refused)
     }
 
+    /// Writes to the audit log what a [worker](Self::worker) has got. `target`: `run/ID`, or empty.
+    pub fn given(&self, worker: api::Name, what: &str, target: &str) {
+        let project = project_of_target(&self.records().live_only(), target).unwrap_or_default();
+        let (proof, front) = (Proof::Worker(worker), Front::Cluster);
+        self.0.audit.counted(&Caller { proof, front, project, ..Caller::default() }, what, target);
+    }
+
     /// Lets in a caller whose secret is right.
     ///
     /// # Errors

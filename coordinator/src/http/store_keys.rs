@@ -2,19 +2,30 @@
 
 use std::sync::Arc;
 
-use api::TaskId;
 use api::caller::{Caller, Proof};
 use api::config::StoreSection;
 use api::protocol::session::Assignment;
+use api::protocol::tenant::Reach;
+use api::records::Workload;
+use api::spec::address::{self, Address};
+use api::spec::command::SourceId;
+use api::spec::{Spec, prefix};
+use api::{Name, TaskId};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use coordinator_core::Records;
 use gate::{Gate, Refused};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use store::{SigningKeys, issued, reach};
 
 /// The purpose of a grant's signature, and the action in the audit log.
 const WHAT: &str = "store-keys";
+/// What a worker reads without a task: which key the store has, and the objects of `cluster doctor`.
+const OF_ALL_WORKERS: [&str; 2] = ["encryption.json", "probe/"];
 
 struct Shared {
     gate: Gate,
@@ -25,15 +36,79 @@ struct Shared {
 /// Keys or addresses, each with whether it is written.
 type Places = Vec<(String, bool)>;
 
-/// Says which keys of the store a task may use, and the addresses of its data.
-pub(crate) fn grant(keys: &SigningKeys, task: &TaskId, assignment: &Assignment) -> String {
-    let mut own = reach::keys_of(task, assignment);
-    if let Assignment::Command(command) = assignment {
-        let former = command.spec.origin.repeats.as_ref().and_then(|it| it.packages.as_ref());
-        own.extend(former.map(|digest| (format!("packages/{digest}.txt"), false)));
+/// What the leader signs when it starts a task.
+#[derive(Serialize, Deserialize)]
+struct Grant {
+    task: TaskId,
+    /// Empty if that has the token.
+    worker: String,
+    /// Those that the task uses in the store.
+    keys: Places,
+    /// The addresses of its data and its results.
+    data: Places,
+    /// The source folders that the worker fetches for it.
+    sources: Vec<SourceId>,
+    /// Whether the worker keeps a copy of its code. Absent: it is no command.
+    copies_code: Option<bool>,
+}
+
+/// Says which keys of the store a task and its worker may use.
+pub(crate) fn grant(
+    signing: &SigningKeys,
+    task: &TaskId,
+    assignment: &Assignment,
+    worker: Option<&Name>,
+) -> String {
+    let mut grant = Grant {
+        task: task.clone(),
+        worker: worker.map(Name::to_string).unwrap_or_default(),
+        keys: reach::keys_of(task, assignment),
+        data: reach::addresses_of(assignment),
+        sources: Vec::new(),
+        copies_code: None,
+    };
+    match assignment {
+        Assignment::Command(command) => {
+            let spec = &command.spec;
+            let former = spec.origin.repeats.as_ref().and_then(|it| it.packages.as_ref());
+            grant.keys.extend(former.map(|digest| (format!("packages/{digest}.txt"), false)));
+            grant.sources.extend(spec.source.iter().chain(&spec.checkpoints).cloned());
+            grant.copies_code = Some(spec.source.is_none());
+        }
+        Assignment::Serve(serve) => {
+            for found in address::of(&serve.serving).unwrap_or_default() {
+                if let Address::Written(uri) = found {
+                    grant.data.push((uri, true));
+                }
+            }
+        }
+        Assignment::Train(_) => {}
     }
-    let text = serde_json::json!([task, own, reach::addresses_of(assignment)]).to_string();
-    store::sign(&keys.current(), WHAT, &text)
+    store::sign(&signing.current(), WHAT, &serde_json::json!(grant).to_string())
+}
+
+/// What a worker may use for a workload: nothing unless it has had one of its tasks, and after its end only its own folder.
+fn keys_of_worker(records: &Records, worker: &Name, id: &Name, grant: Option<Grant>) -> Places {
+    let read = |kind| -> Option<Workload<IgnoredAny>> {
+        serde_json::from_slice(&records.get_live(kind, id.as_str())?.json).ok()
+    };
+    let workload = Spec::KINDS.into_iter().find_map(read);
+    let grant = grant.filter(|it| it.worker == worker.as_str() && it.task.workload == *id);
+    // The signing key of its grant may have been retired.
+    let is_placed = workload.iter().flat_map(|it| &it.status.gang).any(|it| it.worker == *worker);
+    let mut keys =
+        Vec::from_iter((is_placed || grant.is_some()).then(|| (format!("jobs/{id}/"), true)));
+    if let Some((workload, grant)) = workload.filter(|it| !it.status.phase.is_terminal()).zip(grant)
+        && let Some(copies_code) = grant.copies_code
+    {
+        keys.extend(grant.sources.iter().flat_map(store::keys_of_source).map(|key| (key, false)));
+        keys.push(("packages/".to_owned(), true));
+        if copies_code {
+            let own = store::keys_of_new_source(&prefix::of_project(workload.project()));
+            keys.extend(own.map(|key| (key, true)));
+        }
+    }
+    keys
 }
 
 /// The key of an address in the store that is a step's output or a model. The leader has checked whose it is.
@@ -69,37 +144,48 @@ pub(super) fn routes(gate: Gate, keys: SigningKeys, store: StoreSection) -> Rout
 }
 
 impl Shared {
-    async fn issue(&self, shown: &str, grant: &str) -> Result<String, Refused> {
-        let Self { gate, keys, store } = self;
+    fn read(&self, signed: &str) -> Option<Grant> {
+        let text = self.keys.accepted().iter().find_map(|key| store::verify(key, WHAT, signed))?;
+        serde_json::from_str(&text).ok()
+    }
+
+    async fn issue(&self, shown: &str, body: &str) -> Result<String, Refused> {
+        let Self { gate, store, .. } = self;
         gate.ready().await?;
-        let (holder, policy) = match gate.worker(shown) {
-            Some(worker) => {
-                gate.check_leader()?;
-                (format!("worker.{worker}"), None)
+        if let Some(worker) = gate.worker(shown) {
+            gate.check_leader()?;
+            let (id, signed) = body.split_once(' ').unwrap_or_default();
+            let id = id.parse::<Name>().ok();
+            let mut keys = Vec::from(OF_ALL_WORKERS.map(|key| (key.to_owned(), false)));
+            if let Some(id) = &id {
+                keys.extend(keys_of_worker(&gate.records(), &worker, id, self.read(signed)));
             }
-            None => {
-                let read = |key| store::verify(key, WHAT, grant);
-                let granted = keys.accepted().iter().find_map(read);
-                let granted: Option<(TaskId, Places, Places)> =
-                    granted.and_then(|text| serde_json::from_str(&text).ok());
-                let found = gate.identify(shown).zip(granted);
-                let found = found.filter(|(it, (task, ..))| it.proof == Proof::Job(task.clone()));
-                let Some((caller, (task, mut granted, data))) = found else {
-                    let text = "only workers and their tasks get keys for the store";
-                    return Err(gate.refuse(&Caller::default(), WHAT, text));
-                };
-                let inside = data.iter().filter_map(|it| key_in(&store.uri, &it.0, it.1));
-                granted.extend(inside);
-                let records = gate.admit(caller, WHAT).await?.records();
-                let tenant = coordinator_core::tenant::of(&records, &task.workload, String::new);
-                // Roles may have been turned off since its start.
-                let policy = tenant.map(|it| {
-                    issued::policy(&reach::of(&it, &store.uri, &[]), &store.uri, &granted)
-                });
-                (format!("task.{}", task.workload), policy)
-            }
+            let policy = issued::policy(&Reach::default(), &store.uri, &keys, &[]);
+            let issued = self.assume(&format!("worker.{worker}"), Some(policy)).await?;
+            let id = id.filter(|_| keys.len() > OF_ALL_WORKERS.len());
+            gate.given(worker, WHAT, &id.map(|id| format!("run/{id}")).unwrap_or_default());
+            return Ok(issued);
+        }
+        let found = gate.identify(shown).zip(self.read(body));
+        let found = found.filter(|(it, grant)| it.proof == Proof::Job(grant.task.clone()));
+        let Some((caller, Grant { task, mut keys, data, .. })) = found else {
+            let text = "only workers and their tasks get keys for the store";
+            return Err(gate.refuse(&Caller::default(), WHAT, text));
         };
-        let issued = issued::issue(store, &holder, policy.as_ref()).await;
+        keys.extend(data.iter().filter_map(|it| key_in(&store.uri, &it.0, it.1)));
+        let named = Vec::from_iter(data.into_iter().map(|it| it.0));
+        let pass = gate.admit(caller, WHAT).await?;
+        let tenant = coordinator_core::tenant::of(&pass.records(), &task.workload, String::new);
+        // Roles may have been turned off since its start.
+        let policy = tenant
+            .map(|it| issued::policy(&reach::of(&it, &store.uri, &[]), &store.uri, &keys, &named));
+        let issued = self.assume(&format!("task.{}", task.workload), policy).await?;
+        pass.counted(&format!("run/{}", task.workload));
+        Ok(issued)
+    }
+
+    async fn assume(&self, holder: &str, policy: Option<Value>) -> Result<String, Refused> {
+        let issued = issued::issue(&self.store, holder, policy.as_ref()).await;
         let failed = |message| {
             tracing::warn!(holder, "{message}");
             Refused { status: StatusCode::BAD_GATEWAY, message }

@@ -24,6 +24,7 @@ use tonic::Status;
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::index::Index;
+use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::Leadership;
 use crate::leader::{cost, hub_tokens};
 use crate::raft_node::RaftHandle;
@@ -44,6 +45,7 @@ pub type Validate = Arc<dyn Fn(&JobSpec) -> Result<(), String> + Send + Sync>;
 pub(crate) struct Commands {
     pub(crate) raft: RaftHandle,
     pub(crate) index: Index,
+    pub(crate) gc: GarbageCollector,
     pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) validate: Validate,
     pub(crate) audit_log: AuditLog,
@@ -91,6 +93,10 @@ impl Commands {
         {
             command = parse(&sealed)?;
         }
+        let _held = match &command {
+            Command::Register { fact, .. } => Some(self.gc.hold(&fact.key).await),
+            _ => None,
+        };
         match &command {
             Command::Submit { spec: Spec::Job(job), .. } => {
                 job.validate().map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -35,6 +35,7 @@ use crate::flight::FlightLogCollector;
 use crate::http::{HttpAddress, HttpRoutes};
 use crate::index::Index;
 use crate::leader::commands::{Commands, Validate};
+use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::Leaderships;
 use crate::logs::log_stream::LogSources;
 use crate::raft_node::RaftService;
@@ -66,6 +67,7 @@ pub(crate) struct Services {
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
     pub(crate) index: Index,
+    pub(crate) gc: GarbageCollector,
     pub(crate) leaderships: Leaderships,
     pub(crate) peers: Arc<Peers>,
     pub(crate) logs: LogSources,
@@ -121,6 +123,7 @@ impl Services {
                 token_file: config.cluster.token_file.clone(),
                 raft,
                 index: self.index,
+                gc: self.gc,
                 flight_logs: self.flight_logs,
                 validate: self.validate,
                 audit_log: self.audit_log,

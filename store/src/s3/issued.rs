@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::{STS_VARIABLE, given, variable};
 use crate::error::{element, root_cause};
+use crate::own_bucket::default_uri;
 use crate::transport::{self, CONNECT_TIMEOUT, SILENCE_MAX};
 
 /// Where a coordinator's HTTP port gives them out.
@@ -38,19 +39,44 @@ struct Assumed {
     credentials: BTreeMap<String, String>,
 }
 
+/// The places of a project in a policy. `named`: the addresses that its task names.
+///
+/// The default project has `files/` without `files/projects/`, but again with `files/projects/default/`. No policy can say that,
+/// because a denial wins over everything. So a task that names the latter gets, of the rest of `files/`, the folders that it names.
+fn places(reach: &Reach, store: &str, named: &[String]) -> Vec<String> {
+    // For the same reason, a place that contains the store is left out.
+    let mut own =
+        Vec::from_iter(reach.allowed.iter().filter(|it| !store.starts_with(*it)).cloned());
+    let files = default_uri(store, "");
+    let inner = format!("{files}projects/{}/", reach.project);
+    if !own.contains(&files) {
+        return own;
+    }
+    if !named.iter().any(|it| format!("{it}/").starts_with(&inner)) {
+        own.retain(|it| *it != inner);
+        return own;
+    }
+    own.retain(|it| *it != files);
+    let first = |it: &String| {
+        let first = it.strip_prefix(&files)?.split_inclusive('/').next()?;
+        (!"projects/".starts_with(first)).then(|| format!("{files}{first}"))
+    };
+    own.extend(named.iter().filter_map(first));
+    own
+}
+
 /// What the keys of a task allow: the places of its project, and `keys` in the store, each with whether it is written.
-pub fn policy(reach: &Reach, store: &str, keys: &[(String, bool)]) -> Value {
+/// `named`: the addresses in its specification.
+pub fn policy(reach: &Reach, store: &str, keys: &[(String, bool)], named: &[String]) -> Value {
     let store = format!("{}/", store.trim_end_matches('/'));
     let below = |inner: &String, outer: &String| inner.starts_with(outer.as_str());
-    // A denial wins over everything, so a place that contains the store must be left out.
-    let is_own = |place: &&String| !below(&store, place);
-    let own = Vec::from_iter(reach.allowed.iter().filter(is_own));
+    let own = places(reach, &store, named);
     let denied = reach.denied.iter().filter(|it| own.iter().any(|own| below(it, own)));
     let in_store = |is_written: bool| {
         let keys = keys.iter().filter(move |it| it.1 == is_written);
         keys.map(|(key, _)| format!("{store}{key}"))
     };
-    let written = patterns(own.iter().copied().cloned().chain(in_store(true)));
+    let written = patterns(own.iter().cloned().chain(in_store(true)));
     let (read, denied) = (patterns(in_store(false)), patterns(denied.cloned()));
     let mut statements = Vec::new();
     let writing = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"];
@@ -80,6 +106,19 @@ pub fn policy(reach: &Reach, store: &str, keys: &[(String, bool)]) -> Value {
             "Condition": { "StringLike": { "s3:prefix": prefixes } },
         })
     }));
+    let files = patterns(own.into_iter().filter(|it| *it == default_uri(&store, "")));
+    if let Some((bucket, files)) =
+        files.first().and_then(|it| it.strip_suffix('*')?.split_once('/'))
+    {
+        // A listing with any of these prefixes would have the names of other projects' files.
+        let all = "projects/*";
+        let ends = (0..=all.len()).filter(|end| *end != all.len() - 1);
+        let prefixes = Vec::from_iter(ends.map(|end| format!("{files}{}", &all[..end])));
+        statements.push(json!({
+            "Effect": "Deny", "Action": "s3:ListBucket", "Resource": name(bucket),
+            "Condition": { "StringLike": { "s3:prefix": prefixes } },
+        }));
+    }
     json!({ "Version": "2012-10-17", "Statement": statements })
 }
 
@@ -207,7 +246,7 @@ mod tests {
             ..Tenant::default()
         };
         let keys = [("jobs/a*/".to_owned(), true)];
-        let policy = policy(&crate::reach::of(&tenant, "s3://b/c", &[]), "s3://b/c", &keys);
+        let policy = policy(&crate::reach::of(&tenant, "s3://b/c", &[]), "s3://b/c", &keys, &[]);
         let statements = policy["Statement"].as_array().expect("statements");
         let found = statements.iter().find(|it| it["Effect"] == effect).expect("a statement");
         let names = found["Resource"].as_array().expect("names").iter();

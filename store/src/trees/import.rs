@@ -1,5 +1,6 @@
 //! Models that were not trained here.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead};
 use std::path::Path;
@@ -83,6 +84,36 @@ pub async fn import_weights(
     // The weights are there before the descriptor.
     store.put(&format!("{key}/{}", keys::MODEL_DESCRIPTOR), descriptor).await?;
     Ok(ModelFact { key, sha256, bytes, ..ModelFact::default() })
+}
+
+/// Copies a model again if it lacks files: the deletion of an earlier import of the same bytes may have overlapped with this one.
+/// Call it after the registration, which ends such deletions. `folder` has the files, or the descriptor and the weights.
+///
+/// # Errors
+/// Those of the store, and if a file cannot be read.
+pub async fn complete_import(
+    store: &Store,
+    fact: &ModelFact,
+    folder: &Path,
+) -> Result<(), StoreError> {
+    let key = &fact.key;
+    let found = BTreeSet::from_iter(store.list(key).await?.into_iter().map(|it| it.key));
+    if fact.program.is_none() {
+        for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
+            let object = format!("{key}/{name}");
+            if !found.contains(&object) {
+                copy_file_to_store(store, &object, &folder.join(name), &|_| ()).await?;
+            }
+        }
+        return Ok(());
+    }
+    let list = format!("{key}/files-{WRITER}.json");
+    if !found.contains(&list)
+        || !Tree::read(store, &list).await?.files().all(|(_, file)| found.contains(&file.key))
+    {
+        import_model(store, folder, key.clone()).await?;
+    }
+    Ok(())
 }
 
 /// The model that consists of these containers, whose files are below `key` already.

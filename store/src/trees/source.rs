@@ -32,6 +32,18 @@ fn folder_key(id: &SourceId) -> String {
     format!("{}/folders/{}.json", keys::source(id.week), id.digest)
 }
 
+/// The beginnings of the keys that are needed to read a source folder.
+pub fn keys_of_source(id: &SourceId) -> [String; 2] {
+    let prefix = api::spec::prefix::split(&id.digest).0;
+    [folder_key(id), keys::source_content(id.week, prefix) + "/"]
+}
+
+/// The same to save one now, for the project with this prefix.
+pub fn keys_of_new_source(prefix: &str) -> [String; 2] {
+    let week = this_week();
+    [format!("{}/folders/{prefix}", keys::source(week)), keys::source_content(week, prefix) + "/"]
+}
+
 /// Copies a folder to the store. Files that are there already are not sent. `begin` is told the files that are sent,
 /// with their sizes, and `sent` the size of each one that has arrived.
 ///

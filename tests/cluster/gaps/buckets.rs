@@ -138,7 +138,7 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
     let (project, buckets) = ("vision".into(), vec!["vision".into()]);
     let reach =
         store::reach::of(&Tenant { project, buckets, ..Tenant::default() }, &store.uri, &[]);
-    let policy = store::issued::policy(&reach, &store.uri, &[("jobs/own/".into(), true)]);
+    let policy = store::issued::policy(&reach, &store.uri, &[("jobs/own/".into(), true)], &[]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let keys = runtime.block_on(store::issued::issue(&store, "task", Some(&policy))).expect("keys");
     for (key, more, status) in [

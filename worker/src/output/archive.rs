@@ -18,7 +18,7 @@ use api::{Generation, Name, Rank, TaskId};
 use bytes::Bytes;
 use history::logs::{MERGED_CHUNKS_MIN, merge};
 use history::metrics::{MERGED_SEGMENTS_MIN, compact};
-use store::{Store, keys};
+use store::{Store, StoreError, keys};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -29,6 +29,7 @@ use crate::host::folder::log_folder;
 use crate::output::metrics::Recorder;
 use crate::output::spool::Stream;
 use crate::output::tail::{Tail, allow_merge};
+use crate::stores::Stores;
 
 /// Longest time between uploads while the store answers.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -71,10 +72,10 @@ pub(crate) struct Archive {
 
 impl Archive {
     /// Also uploads what was left by the worker that used this folder before.
-    pub(crate) fn start(store: Store, logs: PathBuf, grown: Arc<Notify>) -> Self {
+    pub(crate) fn start(stores: impl Into<Stores>, logs: PathBuf, grown: Arc<Notify>) -> Self {
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
         let uploader = Uploader {
-            store,
+            stores: stores.into(),
             logs,
             tails: BTreeMap::new(),
             ended: VecDeque::new(),
@@ -121,6 +122,7 @@ impl Archive {
 enum Failure {
     Disk(String),
     Store(String),
+    Denied(String),
 }
 
 /// The lines or the points of a task.
@@ -199,7 +201,7 @@ impl Tails {
 }
 
 struct Uploader {
-    store: Store,
+    stores: Stores,
     logs: PathBuf,
     tails: BTreeMap<TaskId, Tails>,
     /// Tasks that have ended, the oldest first.
@@ -302,14 +304,19 @@ impl Uploader {
         let (mut done, mut has_more) = (Vec::new(), false);
         for (task, tails) in &mut self.tails {
             let has_ended = self.ended.contains(task);
-            match upload_task(&self.store, &self.merges, task, tails, has_ended).await {
+            match upload_task(&self.stores.of(task), &self.merges, task, tails, has_ended).await {
                 Ok(true) => done.push(task.clone()),
                 Ok(false) => has_more = true,
                 Err(Failure::Disk(error)) => {
                     // The next upload tries it again.
                     warn!(%task, error, "cannot read the output of a task from disk");
                 }
-                Err(Failure::Store(error)) => {
+                // It must not hold up the output of other workloads.
+                Err(Failure::Denied(error)) if self.stores.are_separate() => {
+                    warn!(%task, error, "cannot upload the output of a task: it stays on disk");
+                    done.push(task.clone());
+                }
+                Err(Failure::Store(error) | Failure::Denied(error)) => {
                     if !self.is_down {
                         warn!(%task, error, "cannot upload the output of tasks: it waits on disk");
                     }
@@ -404,6 +411,9 @@ async fn upload_stream(
         let limit = PUT_TIMEOUT + Duration::from_secs(bytes.len() as u64 / SLOW_BYTES_PER_SECOND);
         match timeout(limit, store.put(&key, bytes)).await {
             Ok(Ok(())) => uploaded(chunk.first),
+            Ok(Err(error @ StoreError::Denied { .. })) => {
+                return Err(Failure::Denied(error.to_string()));
+            }
             Ok(Err(error)) => return Err(Failure::Store(error.to_string())),
             Err(_) => {
                 return Err(Failure::Store(format!("no answer within {} s", limit.as_secs())));

@@ -169,6 +169,7 @@ impl Program {
         shared: &Surroundings,
     ) -> Self {
         let mut assignment = as_replica(task, &assignment).map_or(assignment, Box::new);
+        shared.folders.stores.grant(task, tenant.as_ref().map_or("", |it| &it.grant));
         let tenancy =
             tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, secrets, shared)));
         if let Assignment::Serve(serve) = &mut *assignment {

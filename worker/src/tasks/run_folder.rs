@@ -48,6 +48,7 @@ pub(crate) use self::view::{METRICS_FILE, View};
 use crate::exec::HostCache;
 use crate::exec::container::delete_changes;
 use crate::host::procfs::{OpenFiles, Stat, processes, variable};
+use crate::stores::Stores;
 use crate::tasks::saved_files::{Ends, SavedFiles};
 use crate::tenant::acting::Acting;
 
@@ -65,7 +66,7 @@ const KILL_INTERVAL: Duration = Duration::from_millis(10);
 /// The folders of all commands on this host.
 pub(crate) struct RunFolders {
     root: PathBuf,
-    store: Store,
+    pub(crate) stores: Stores,
     worker: Name,
     runs: Mutex<BTreeMap<Key, Counted>>,
 }
@@ -155,12 +156,8 @@ pub(crate) struct FolderUse {
 }
 
 impl RunFolders {
-    pub(crate) fn new(root: PathBuf, store: Store, worker: Name) -> Self {
-        Self { root, store, worker, runs: Mutex::default() }
-    }
-
-    pub(crate) fn store(&self) -> &Store {
-        &self.store
+    pub(crate) fn new(root: PathBuf, stores: impl Into<Stores>, worker: Name) -> Self {
+        Self { root, stores: stores.into(), worker, runs: Mutex::default() }
     }
 
     /// The folder that contains those of all commands.

@@ -79,7 +79,7 @@ impl Staged {
         Self(Arc::new(Shared {
             pid,
             limits: limits.clone(),
-            store: shared.folders.store().clone(),
+            store: shared.folders.stores.of(&id),
             ledger: shared.ledger.clone(),
             notes: shared.folders.notes(&id).unwrap_or_default(),
             state: Mutex::new(State { generation, restore, ..State::default() }),

@@ -59,6 +59,7 @@ use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::warm;
+use crate::tenant::Tenancy;
 use crate::tenant::acting::Acting;
 use crate::tenant::built_in;
 use crate::tenant::fences::{Fenced, Fences};
@@ -340,10 +341,12 @@ impl Task {
         }
         shared.ledger.started(&id, pid);
         let inquiring = self.program.inquiry.take().map(|inquiry| {
+            let data = Tenancy::store_for(self.program.tenancy.as_deref(), &shared);
+            let stores = (shared.folders.stores.of(&id), data);
             let (id, ledger, now) = (id.clone(), shared.ledger.clone(), self.now.clone());
             let report =
                 move |report| ledger.report(&id, RankLine { generation: now.generation(), report });
-            inquiry.start(shared.clone(), self.acting.clone(), report)
+            inquiry.start(shared.clone(), stores, self.acting.clone(), report)
         });
 
         let give_up = CancellationToken::new();

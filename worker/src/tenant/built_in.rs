@@ -207,7 +207,7 @@ impl Plan {
         // Whoever reads the data says what is missing.
         data.extend(self.stored.iter().filter(|path| path.exists()).cloned());
         if self.reads_buckets {
-            let Reach { project, allowed, denied } = &duties.rights.reach;
+            let Reach { project, allowed, denied, .. } = &duties.rights.reach;
             // What appears there later must be shown, or hidden.
             create_in(&store, &Path::new("buckets/cohort/projects").join(project))?;
             let folder = |uri: &String| {

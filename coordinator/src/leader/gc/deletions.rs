@@ -2,16 +2,19 @@
 //!
 //! The transaction that removes the record leaves a note, which stays until the objects are gone. So a new leader finishes what the
 //! former one has not, and a deletion outlasts an outage of the store.
+//!
+//! The folder of an import is named after its content, so a client may fill it again meanwhile. A registration and a deletion of
+//! one folder therefore take turns, and the client then checks that its files are still there ([`store::complete_import`]).
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use api::{Name, lock};
 use coordinator_core::{Effect, RecordKey, Write};
 use serde_json::json;
 use store::keys;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
 
 use super::{GarbageCollector, Shared, delete_folder};
 use crate::leader::attempts::{AttemptError, retry};
@@ -31,6 +34,21 @@ pub(super) struct Deletions {
     /// Those whose notes can go.
     done: Mutex<BTreeSet<RecordKey>>,
     has_ended: Notify,
+    /// By the folders.
+    turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
+}
+
+impl Deletions {
+    async fn turn(&self, folder: &str) -> OwnedMutexGuard<()> {
+        let turn = {
+            let mut turns = lock(&self.turns);
+            turns.retain(|_, turn| turn.strong_count() > 0);
+            let turn = turns.get(folder).and_then(Weak::upgrade).unwrap_or_default();
+            turns.insert(folder.to_owned(), Arc::downgrade(&turn));
+            turn
+        };
+        turn.lock_owned().await
+    }
 }
 
 fn key(owner: &RecordKey) -> RecordKey {
@@ -47,6 +65,11 @@ impl GarbageCollector {
     /// Carries out an [`Effect::Delete`].
     pub(crate) fn delete(&self, owner: RecordKey, workload: Name, model: Option<String>) {
         self.begin(owner, (workload, model), false);
+    }
+
+    /// Waits while a folder is being deleted. No deletion of it begins until the result is dropped.
+    pub(crate) async fn hold(&self, folder: &str) -> OwnedMutexGuard<()> {
+        self.0.deletions.turn(folder).await
     }
 
     /// For a whole term: repeats the deletions that are still noted, and removes the notes of those that have ended.
@@ -91,6 +114,7 @@ impl GarbageCollector {
             for folder in folders {
                 let what = format!("delete `{folder}` of a deleted workload");
                 let delete = || async {
+                    let _turn = shared.deletions.turn(&folder).await;
                     let is_used = is_late && shared.exists(&owner).await?
                         || is_model && shared.is_of_a_model(&folder).await?;
                     if is_used { Ok(()) } else { delete_folder(&shared.store, &folder).await }

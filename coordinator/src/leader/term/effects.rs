@@ -109,7 +109,8 @@ impl Term {
             let (keys, created_ms) =
                 (self.options.raft.keys(), found.map_or(0, |it| it.status.submitted_ms));
             if let Some(tenant) = tenant.as_mut().filter(|_| self.options.issues_keys) {
-                tenant.grant = crate::http::store_keys::grant(keys, task, assignment);
+                let name = handle.claim.as_ref().map(|claim| &claim.worker);
+                tenant.grant = crate::http::store_keys::grant(keys, task, assignment, name);
             }
             let project = tenant.as_ref().map(|it| it.project.as_str());
             let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);

@@ -6,9 +6,9 @@ use algorithms::{Adapting, AlgorithmError, Loose, is_peft_folder};
 use api::Name;
 use clap::Args;
 use coordinator_core::kinds::model;
-use store::{Store, import_weights};
+use store::keys::MODEL_DESCRIPTOR;
 
-use super::import::staging;
+use super::import::{self, staging};
 use super::models;
 use crate::args::Global;
 use crate::context::Access;
@@ -97,11 +97,11 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
     let write = if args.merge.is_some() { Adapting::write_merged } else { Adapting::write };
     let descriptor = write(model, &mut file)?;
     let json = serde_json::to_vec_pretty(&descriptor).or_internal(unwritable())?;
+    std::fs::write(folder.path().join(MODEL_DESCRIPTOR), json).or_internal(unwritable())?;
     let cluster = Reader::open(global, &access).await?;
-    let store = Store::open(&section, &section.uri)?.for_project(&cluster.store_prefix().await?);
-    let fact = import_weights(&store, &name, None, json.into(), &weights, &|_| ()).await?;
-    let size = output::bytes(fact.bytes);
-    let record = cluster.register(name, &descriptor.algorithm, fact).await?;
+    let files = import::store(&cluster, &section, &name, folder.path()).await?;
+    let size = output::bytes(files.fact.bytes);
+    let record = import::register_copy(&cluster, &section, name, (files, folder.path())).await?;
     let text = format!("made `{}` ({size}) {contents}", record.id);
     output::result(global, &super::versions::document(&record, None), &text);
     Ok(())

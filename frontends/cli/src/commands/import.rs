@@ -67,7 +67,7 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
     let cluster = Reader::open(&quiet, &access).await?;
     let files = store(&cluster, &section, &name, folder.path()).await?;
     let size = output::bytes(files.fact.bytes);
-    let record = register(&cluster, name, files, &conversion).await?;
+    let record = register(&cluster, &section, name, (files, folder.path()), &conversion).await?;
     let (id, formats) = (&record.id, names(&formats));
     let text = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::result(global, &super::versions::document(&record, None), &text);
@@ -171,13 +171,30 @@ pub(super) async fn store(
     Ok(Files { algorithm, fact: fact? })
 }
 
+/// Makes a version of the files that were copied to the store from a folder.
+pub(super) async fn register_copy(
+    client: &ClusterClient,
+    section: &StoreSection,
+    name: Name,
+    (Files { algorithm, fact }, folder): (Files, &Path),
+) -> Result<RecordOf<Model>> {
+    let record = client.register(name, &algorithm, fact.clone()).await?;
+    let store = Store::open(section, &section.uri)?;
+    store::complete_import(&store, &fact, folder).await.map_err(|error| {
+        CliError::from(error)
+            .with_hint(format!("`{}` may lack files: repeat this command", record.id))
+    })?;
+    Ok(record)
+}
+
 async fn register(
     client: &ClusterClient,
+    section: &StoreSection,
     name: Name,
-    Files { algorithm, fact }: Files,
+    copy: (Files, &Path),
     conversion: &Conversion,
 ) -> Result<RecordOf<Model>> {
-    let record = client.register(name, &algorithm, fact).await?;
+    let record = register_copy(client, section, name, copy).await?;
     let Some(tag) = conversion.tag() else { return Ok(record) };
     client.tag(KIND_MODEL, &record.id, [(SOURCE_TAG.into(), tag)].into(), Vec::new()).await?;
     Ok(client.record::<Model>(&record.id).await?)

@@ -336,7 +336,11 @@ impl Site<'_> {
         let Surroundings { folders, scratch, .. } = self.shared;
         let (runs, caches) = (folders.root(), self.cache("environments").0);
         let own = [runs.parent(), Some(runs.as_path()), Some(scratch.as_path()), caches.parent()];
-        own.into_iter().chain([folders.store().folder()]).flatten().map(Path::to_owned).collect()
+        own.into_iter()
+            .chain([folders.stores.own().folder()])
+            .flatten()
+            .map(Path::to_owned)
+            .collect()
     }
 
     /// The data that other runs read, too. `outputs`: where its pipeline keeps those of the steps.

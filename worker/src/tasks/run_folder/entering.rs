@@ -89,7 +89,7 @@ impl RunFolders {
             }))
         });
         let (folders, task) = (Arc::clone(self), task.clone());
-        let (store, _viewing) = (acting.store(&self.store), _viewing.map(Arc::new));
+        let (store, _viewing) = (acting.store(&self.stores.of(&task)), _viewing.map(Arc::new));
         FolderUse {
             folders,
             acting,

@@ -50,7 +50,7 @@ impl RunFolders {
         }
         let mut patience = Patience::new("find the files of a command", u32::MAX);
         let trees = loop {
-            match self.store.list(&keys::files_trees(command)).await {
+            match self.stores.of(task).list(&keys::files_trees(command)).await {
                 Ok(trees) => break trees,
                 Err(error) => patience.wait(error).await?,
             }

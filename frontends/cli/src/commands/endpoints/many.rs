@@ -13,7 +13,7 @@ use client::ClusterClient;
 use coordinator_core::kinds::model;
 use serde_json::{Value, json};
 
-use crate::commands::{models, run, source};
+use crate::commands::{import, models, run, source};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 
@@ -78,7 +78,8 @@ impl Many {
         }
         let fact = models::store_files(client, section, files.path()).await?;
         let fact = ModelFact { program: Some(program.into()), many: Some(prefix), ..fact };
-        Ok(model::id(&client.register(name.clone(), "", fact).await?))
+        let copy = (model::Files { algorithm: String::new(), fact }, files.path());
+        Ok(model::id(&import::register_copy(client, section, name.clone(), copy).await?))
     }
 
     /// The address of the models, as replicas need it.

@@ -81,8 +81,9 @@ pub(in crate::commands) async fn in_cluster(
     conversion.run(&path, folder.path())?;
     let fact = super::store(client, &section, &name, folder.path()).await?;
     let taken = format!("first run `cluster import {} --name NAME`", pinned.address);
-    let record =
-        register(client, name, fact, &conversion).await.map_err(|it| match it.class() {
+    let record = register(client, &section, name, (fact, folder.path()), &conversion)
+        .await
+        .map_err(|it| match it.class() {
             ExitClass::Conflict | ExitClass::Denied => {
                 it.with_hint(format!("if the name is taken, {taken}"))
             }

@@ -143,7 +143,7 @@ pub(super) async fn import(
     let whole = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;
     let folder = whole.parent().filter(|_| whole.is_file()).unwrap_or(&whole);
     let name = stem(folder).and_then(|it| name_after(&it).ok()).map_or("model".parse(), Ok)?;
-    let Files { algorithm, fact } = match program {
+    let files = match program {
         None => {
             serve::ModelFiles::read(folder)?;
             import::store(client, &section, &name, folder).await?
@@ -163,7 +163,7 @@ pub(super) async fn import(
             Files { algorithm: String::new(), fact }
         }
     };
-    let version = client.register(name, &algorithm, fact).await?;
+    let version = import::register_copy(client, &section, name, (files, folder)).await?;
     eprintln!("imported `{}` as `{}`", path.display(), version.id);
     Ok(version)
 }
