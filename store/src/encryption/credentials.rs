@@ -61,14 +61,14 @@ impl Credential {
         Some(Self { id: id.to_owned(), secret: secret(token, &signed) })
     }
 
-    /// That of a process.
-    pub fn of_task(token: &Secret, task: &TaskId) -> Self {
-        Self::of_task_with(token, 0, task)
-    }
-
-    pub(super) fn of_task_with(key: &Secret, number: usize, task: &TaskId) -> Self {
-        let number = if number == 0 { String::new() } else { format!("_{number}") };
-        let id = format!("job_{}_{}_{}{number}", task.workload, task.generation.0, task.rank.0);
+    /// That of a process, from the signing key with this number. Its id names the `worker`, so it ends when that is revoked.
+    pub(super) fn of_task(key: &Secret, number: usize, task: &TaskId, worker: &str) -> Self {
+        let end = match (number, worker) {
+            (0, "") => String::new(),
+            (_, "") => format!("_{number}"),
+            _ => format!("_{number}_{worker}"),
+        };
+        let id = format!("job_{}_{}_{}{end}", task.workload, task.generation.0, task.rank.0);
         Self { secret: secret(key, &id), id }
     }
 
@@ -95,14 +95,6 @@ impl Credential {
         read(id)
             .filter(|_| is_whole)
             .map(|_| Self { id: id.to_owned(), secret: Secret::new(secret) })
-    }
-
-    /// The same if the secret is right.
-    pub fn verify(token: &Secret, text: &str) -> Option<Self> {
-        let shown = Self::parse(text)?;
-        // These hashes are compared in constant time.
-        let hash = |it: &Self| blake3::hash(it.secret.reveal().as_bytes());
-        Self::of(token, &shown.id).filter(|expected| hash(expected) == hash(&shown))
     }
 
     /// The same key for a project, unless `project` is empty. A job has only one.
@@ -132,6 +124,7 @@ fn secret(token: &Secret, id: &str) -> Secret {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::SigningKeys;
 
     #[test]
     fn only_the_unchanged_text_of_this_cluster_passes() {
@@ -139,21 +132,24 @@ mod tests {
         let key = Credential::of(&token, "key-19af3").expect("a key");
         let workload = "train-7".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
-        let job = Credential::of_task(&token, &task);
+        let [keys, others] = [token.clone(), Secret::new("other")].map(SigningKeys::of_token);
+        let job = keys.credential_of_task(&task, "");
+        let bound = keys.credential_of_task(&task, "w1_7");
+        assert_eq!([&job.id, &bound.id], ["job_train-7_2_1", "job_train-7_2_1_0_w1_7"]);
         assert_eq!(job.in_project("other").caller().proof, Proof::Job(task));
-        let chosen = Credential::verify(&token, key.in_project("vision").text().reveal());
+        let chosen = keys.verify(key.in_project("vision").text().reveal());
         let Caller { proof, project, .. } = chosen.expect("the same key").caller();
         assert_eq!((proof, project.as_str()), (Proof::Key("key-19af3".into()), "vision"));
-        for own in [key, job] {
+        for own in [key, job, bound] {
             let text = own.text().reveal().to_owned();
-            assert_eq!(Credential::verify(&token, &text), Some(own));
-            assert_eq!(Credential::verify(&Secret::new("other"), &text), None);
+            assert_eq!(keys.verify(&text), Some(own));
+            assert_eq!(others.verify(&text), None);
             for at in 0..text.len() {
-                assert_eq!(Credential::verify(&token, &text[..at]), None);
+                assert_eq!(keys.verify(&text[..at]), None);
                 for other in ["0", "1", "_", ".", "é"] {
                     let changed = format!("{}{other}{}", &text[..at], &text[at + 1..]);
                     assert!(
-                        changed == text || Credential::verify(&token, &changed).is_none(),
+                        changed == text || keys.verify(&changed).is_none(),
                         "{changed}"
                     );
                 }

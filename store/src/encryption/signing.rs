@@ -194,11 +194,11 @@ impl SigningKeys {
         Credential::of(&ring.keys.get(number).filter(|it| !it.is_retired)?.secret, id)
     }
 
-    /// The credential of a process that starts now.
-    pub fn credential_of_task(&self, task: &TaskId) -> Credential {
+    /// The credential of a process that starts now. `worker`: see [`api::caller::Caller::worker`].
+    pub(super) fn credential_of_task(&self, task: &TaskId, worker: &str) -> Credential {
         let ring = self.0.borrow();
         let number = number_in_use(&ring.keys);
-        Credential::of_task_with(&ring.keys[number].secret, number, task)
+        Credential::of_task(&ring.keys[number].secret, number, task, worker)
     }
 
     /// The credential in a text, if its secret is right.
@@ -234,9 +234,9 @@ mod tests {
         let keys = SigningKeys::of_token(Secret::new("first"));
         let workload = "train-7".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
-        let both = |id| [keys.credential(id).expect("a key"), keys.credential_of_task(&task)];
+        let both = |id| [keys.credential(id).expect("a key"), keys.credential_of_task(&task, "")];
         let former = both("key-18fffffffff7");
-        assert_eq!(former[1], Credential::of_task(&keys.token(), &task));
+        assert_eq!(former[1], Credential::of(&keys.token(), "job_train-7_2_1").expect("an id"));
         let sealed = seal_secret(&keys.current(), "A", &Secret::new("value")).expect("sealed");
         change(&keys, |ring| ring.keys.push(version("second", RENEWED_MS)));
         let new = both("key-190000000007");

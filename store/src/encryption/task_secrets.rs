@@ -26,7 +26,7 @@ pub fn task_secrets(
     worker: &str,
 ) -> TaskSecrets {
     let (key, generation) = (keys.current(), assignment.generation());
-    let Credential { id, secret } = credential(keys, task, worker);
+    let Credential { id, secret } = keys.credential_of_task(task, worker);
     let mut secrets = TaskSecrets { credential_id: id, credential: secret, ..Default::default() };
     let (owner, programs) = match assignment {
         Assignment::Train(_) => (task.workload.to_string(), Vec::new()),
@@ -55,18 +55,6 @@ pub fn task_secrets(
         }
     }
     secrets
-}
-
-/// Its id names the worker, so that it ends when that is revoked.
-fn credential(keys: &SigningKeys, task: &TaskId, worker: &str) -> Credential {
-    let plain = keys.credential_of_task(task);
-    if worker.is_empty() {
-        return plain;
-    }
-    let (number, TaskId { workload, generation, rank }) = (keys.number_of(&plain.id), task);
-    let id = format!("job_{workload}_{}_{}_{}_{worker}", generation.0, rank.0, number.unwrap_or(0));
-    // If its key was retired just now, neither holds.
-    keys.credential(&id).unwrap_or(plain)
 }
 
 /// The program of a model, and those of its containers.
