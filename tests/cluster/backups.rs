@@ -9,8 +9,9 @@ use serde_json::Value;
 
 use crate::common::moto::{self, Gate, Moto};
 use crate::common::{
-    Finished, Running, ask, ask_json, command, eventually, flip_a_byte, free_ports, http, roles,
-    run, scratch, small_job, start, submit, up_with_config, wait_for_workers,
+    Finished, Running, ask, ask_json, assert_nowhere, command, contents_below, eventually,
+    flip_a_byte, free_ports, http, roles, run, says, scratch, small_job, start, submit,
+    up_with_config, wait_for_workers,
 };
 
 const ONLY_LAST: &str = "--keep-daily 0 --keep-weekly 0 --keep-monthly 0 --keep-last";
@@ -23,31 +24,7 @@ fn line(at: &Path, words: &str) -> Finished {
 }
 
 fn assert_says(finished: Finished, code: i32, words: &str) {
-    let Finished { stdout, stderr, .. } = finished.expect_code(code);
-    assert!(stdout.contains(words) || stderr.contains(words), "no `{words}` in {stdout}{stderr}");
-}
-
-/// The files below a folder, with their content.
-pub fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut all = BTreeMap::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        match entry.file_type() {
-            Ok(kind) if kind.is_dir() => all.extend(files(&entry.path())),
-            Ok(kind) if kind.is_file() => {
-                all.extend(fs::read(entry.path()).ok().map(|content| (entry.path(), content)));
-            }
-            _ => {}
-        }
-    }
-    all
-}
-
-/// Fails if a file below a folder has this text.
-pub fn assert_nowhere(folder: &Path, text: &str) {
-    let pattern = regex::bytes::Regex::new(&regex::escape(text)).expect("plain");
-    for (path, content) in files(folder) {
-        assert!(!pattern.is_match(&content), "`{text}` is in {}", path.display());
-    }
+    says(&finished.expect_code(code), words);
 }
 
 fn write_key(folder: &Path, digit: char) -> String {
@@ -101,9 +78,9 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
         "other files",
     );
     does(&format!("{set} {name} --key-file {key} {ONLY_LAST} 2"));
-    let (before, expected) = (files(&place), records(&dir));
+    let (before, expected) = (contents_below(&place), records(&dir));
     let second = does("backup-schedule run").last_json();
-    let mut new = files(&place);
+    let mut new = contents_below(&place);
     new.retain(|path, content| before.get(path) != Some(&*content));
     let written = new.values().map(Vec::len).sum::<usize>();
     assert!(written * 100 <= 9 << 20 && second["written"] == written, "{written}: {second}");
@@ -127,8 +104,8 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
     assert_says(restore(&format!(" --key-file {other} --check")), 2, "encrypted under key");
 
     // A file stays as long as a backup that has it.
-    let kept = files(&data);
-    let size = || files(&place).values().map(Vec::len).sum::<usize>() >> 20;
+    let kept = contents_below(&data);
+    let size = || contents_below(&place).values().map(Vec::len).sum::<usize>() >> 20;
     fs::remove_file(data.join("large")).expect("removed");
     does("backup-schedule run");
     let listed = restore(&format!(" --key-file {key} --list")).expect_code(0);
@@ -137,7 +114,7 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
     up.stop();
     fs::rename(&dir, folder.join("former")).expect("moved");
     assert_says(restore(&format!(" --key-file {key} --number 3")), 0, "schedules are now stopped");
-    assert!(files(&data) == kept);
+    assert!(contents_below(&data) == kept);
     fs::copy(folder.join("former/token"), dir.join("token")).expect("copied");
     let (_up, _) = up_with_config(folder, "", 1);
     assert_eq!(records(&dir), expected);

@@ -12,8 +12,8 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
 
 use crate::common::{
-    Running, ask_json, command, flip_a_byte, repository, run, scratch, small_job, submit_local,
-    weights_digest,
+    Running, ask_json, assert_nowhere, command, flip_a_byte, repository, run, scratch, small_job,
+    submit_local, weights_digest,
 };
 use crate::sagemaker::{client, python};
 
@@ -239,7 +239,7 @@ fn with_roles_a_token_of_the_hub_is_a_secret_of_its_project() {
     let described = call("DescribeModel", json!({ "ModelName": "gated" }));
     assert!(described.contains("sealed:") && !described.contains(TOKEN), "{described}");
     up.stop();
-    crate::backups::assert_nowhere(&dir, TOKEN);
+    assert_nowhere(&dir, TOKEN);
 }
 
 #[test]

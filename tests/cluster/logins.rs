@@ -15,7 +15,7 @@ use crate::common::roles::{
 };
 use crate::common::{
     Running, ask, ask_json, command, does, eventually, free_ports, run, scratch, up_with_config,
-    wait_for_workers,
+    wait_for_leader, wait_for_workers,
 };
 
 /// A request for one object, with the keys in the variables.
@@ -120,7 +120,7 @@ fn without_roles_a_job_of_sagemaker_outlives_the_coordinator_that_its_caller_has
     });
     eventually("the job", || ask(root, &["logs", "reads"]).stdout.contains("waits").then_some(()));
     running[leader].kill();
-    eventually("a new leader", || (ask(root, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(root);
     fs::write(folder.join("go"), "").expect("written");
     does(root, "follow reads");
     assert!(does(root, "logs reads").stdout.contains("kept"));
@@ -156,7 +156,7 @@ fn a_login_and_a_running_job_outlive_the_leader() {
     });
 
     running[leader].kill();
-    eventually("a new leader", || (ask(&ann, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(&ann);
     run_script(&ann, &code, "go", "true", &[]);
     does(&ann, "follow waits");
     let out = folder.join("out");

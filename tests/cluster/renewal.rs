@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
 use crate::common::{
-    Finished, Running, ask, ask_json, command, eventually, free_ports, http, run, scratch,
-    small_job, start, status, submit, try_http, up, wait_for_workers,
+    Finished, Running, ask, ask_json, ask_line, assert_nowhere, command, eventually, free_ports,
+    http, run, says, scratch, small_job, start, status, submit, try_http, up, wait_for_leader,
+    wait_for_workers,
 };
 
 const CONFLICT: i32 = 4;
@@ -20,12 +21,7 @@ const DENIED: i32 = 6;
 const FILES: [&str; 3] = ["host.key", "host.pem", "token"];
 
 fn does(at: &Path, line: &str, code: i32) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' '))).expect_code(code)
-}
-
-fn says(finished: &Finished, text: &str) {
-    let is_said = finished.stderr.contains(text) || finished.stdout.contains(text);
-    assert!(is_said, "{text}: {finished:?}");
+    ask_line(at, line).expect_code(code)
 }
 
 fn new_key(root: &Path) -> String {
@@ -119,10 +115,6 @@ impl<'a> Hosts<'a> {
         let ask = |at: &String| try_http(at, "GET /metrics", &bearer(secret), b"");
         self.http.iter().map(|at| ask(at).map_or(0, |(status, _)| status)).collect()
     }
-}
-
-fn wait_for_leader(root: &Path) {
-    eventually("a leader", || (ask(root, &["jobs"]).code == 0).then_some(()));
 }
 
 fn worker(config: &Path, name: &str) -> Running {
@@ -268,8 +260,7 @@ fn the_token_the_signing_key_and_a_certificate_are_replaced_while_a_job_trains_a
     says(&worker(&removed, "w3").finish().expect_code(DENIED), "token was retired");
     worker(&stolen, "w1").finish().expect_code(DENIED);
     says(&does(&root, "audit --action retire", 0), "signing-key");
-    run(Command::new("grep").args(["-rF", &token, "c1", "store"]).current_dir(folder))
-        .expect_code(1);
+    ["c1", "store"].iter().for_each(|it| assert_nowhere(&folder.join(it), &token));
 }
 
 #[test]

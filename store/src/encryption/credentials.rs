@@ -148,10 +148,7 @@ mod tests {
                 assert_eq!(keys.verify(&text[..at]), None);
                 for other in ["0", "1", "_", ".", "é"] {
                     let changed = format!("{}{other}{}", &text[..at], &text[at + 1..]);
-                    assert!(
-                        changed == text || keys.verify(&changed).is_none(),
-                        "{changed}"
-                    );
+                    assert!(changed == text || keys.verify(&changed).is_none(), "{changed}");
                 }
             }
         }

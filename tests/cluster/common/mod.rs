@@ -9,6 +9,7 @@ pub mod moto;
 pub mod network;
 pub mod roles;
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::linux::net::SocketAddrExt;
@@ -98,6 +99,12 @@ impl Finished {
     }
 }
 
+/// Fails unless one of its outputs has this text.
+pub fn says(finished: &Finished, text: &str) {
+    let is_said = finished.stderr.contains(text) || finished.stdout.contains(text);
+    assert!(is_said, "{text}: {finished:?}");
+}
+
 /// The document in each line.
 pub fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
@@ -151,6 +158,11 @@ pub fn start(at: &Path, args: &[&str]) -> Running {
 /// The status of a job.
 pub fn status(at: &Path, job: &str) -> Value {
     ask_json(at, &["job", job]).expect_code(0).last_json()["status"].clone()
+}
+
+/// Waits until the cluster has a leader.
+pub fn wait_for_leader(at: &Path) {
+    eventually("a leader", || (ask(at, &["jobs"]).code == 0).then_some(()));
 }
 
 /// Waits until the cluster has so many workers.
@@ -421,6 +433,22 @@ pub fn files_below(folder: &Path) -> Vec<PathBuf> {
     }
     all.sort();
     all
+}
+
+/// The same with their content.
+pub fn contents_below(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let read = |path: PathBuf| std::fs::read(&path).ok().map(|content| (path, content));
+    files_below(folder).into_iter().filter_map(read).collect()
+}
+
+/// Fails if a file below a folder has this text.
+pub fn assert_nowhere(folder: &Path, text: &str) {
+    let pattern = regex::bytes::Regex::new(&regex::escape(text)).expect("plain");
+    let all = contents_below(folder);
+    assert!(!all.is_empty(), "{} has no files", folder.display());
+    for (path, content) in all {
+        assert!(!pattern.is_match(&content), "`{text}` is in {}", path.display());
+    }
 }
 
 /// Changes one byte in the middle of a file.

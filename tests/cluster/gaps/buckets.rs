@@ -13,8 +13,8 @@ use crate::common::moto::{self, Moto};
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
 use crate::common::{
-    Running, ask, command, eventually, free_ports, run, scratch, small_job, start, try_http, up,
-    wait_for_workers,
+    Running, ask, assert_nowhere, command, eventually, free_ports, run, scratch, small_job, start,
+    try_http, up, wait_for_leader, wait_for_workers,
 };
 
 const SECRET: &str = "secret-of-the-store";
@@ -116,7 +116,7 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
     fs::write(&config, &written).expect("written");
     let _coordinator = start_coordinator(&config);
     let does = |line: &str| ask(&config, &Vec::from_iter(line.split(' '))).expect_code(0);
-    eventually("a leader", || (ask(&config, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(&config);
     does("user add --administrator ada");
     does("project add vision --bucket vision");
     does("roles on --strict");
@@ -124,7 +124,7 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
     fs::write(&invitation, does("invite").stdout).expect("written");
     let _worker = start(&own, &["join", invitation.to_str().expect("UTF-8"), "--name", "w1"]);
     wait_for_workers(&config, 1);
-    run(Command::new("grep").args(["-rF", SECRET]).arg(&own)).expect_code(1);
+    assert_nowhere(&own, SECRET);
 
     let data = "channels.train.uri=s3://vision/text.txt";
     does(&format!("submit {} --follow --project vision --set {data}", job.display()));

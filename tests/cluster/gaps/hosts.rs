@@ -7,8 +7,8 @@ use std::process::Command;
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
 use crate::common::{
-    Finished, Running, ask, ask_json, command, eventually, free_ports, run, scratch, small_job,
-    start, status, submit, wait_for_workers,
+    Finished, Running, ask, ask_json, ask_line, assert_nowhere, command, eventually, free_ports,
+    run, says, scratch, small_job, start, status, submit, wait_for_leader, wait_for_workers,
 };
 
 /// Not on loopback, so that ranks and replicas use TLS. Only the network of the test has it.
@@ -28,12 +28,7 @@ sleep 600
 "#;
 
 fn does(at: &Path, line: &str, code: i32) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' '))).expect_code(code)
-}
-
-fn says(finished: &Finished, text: &str) {
-    let is_said = finished.stderr.contains(text) || finished.stdout.contains(text);
-    assert!(is_said, "{text}: {finished:?}");
+    ask_line(at, line).expect_code(code)
 }
 
 /// The settings of the first coordinator, the ports, and the processes.
@@ -44,7 +39,7 @@ fn start_cluster(folder: &Path, count: usize) -> (PathBuf, Vec<u16>, Vec<Running
         |node| write_config(folder, &format!("c{node}"), node, (ADDRESS, &ports), SETTINGS);
     let running = Vec::from_iter((1..=count).map(|node| start_coordinator(&config(node))));
     let root = folder.join("c1.toml");
-    eventually("a leader", || (ask(&root, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(&root);
     does(&root, "user add --administrator ada", 0);
     (root, ports, running)
 }
@@ -80,8 +75,7 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     for secret in ["token", "host.key"] {
         let text = fs::read_to_string(folder.join("tls").join(secret)).expect("readable");
         let line = text.lines().find(|line| !line.starts_with('-')).expect("a line");
-        let found = run(Command::new("grep").args(["-rlFe", line]).arg(&own));
-        assert_eq!(found.code, 1, "the host has the cluster's `{secret}`: {found:?}");
+        assert_nowhere(&own, line);
     }
 
     // Its key is no client's, and makes no other keys.

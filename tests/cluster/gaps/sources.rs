@@ -12,7 +12,9 @@ use serde_json::Value;
 
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
-use crate::common::{Running, ask, ask_json, command, eventually, free_ports, run, scratch};
+use crate::common::{
+    Running, ask, ask_json, command, eventually, free_ports, run, scratch, wait_for_leader,
+};
 
 /// A request for the key `$0` of the store. Prints the status.
 const S3: &str = r#"curl -sS -o /dev/null -w '%{http_code}' --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 \
@@ -28,7 +30,7 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     let http = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let root = &write_config(folder, "c", 1, ("127.0.0.1", &ports), http);
     let _coordinator = start_coordinator(root);
-    eventually("a leader", || (ask(root, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(root);
     fs::create_dir_all(code).expect("created");
     fs::write(code.join("inference.py"), "def model_fn(folder): ...\n").expect("written");
     let does = |at: &Path, line: &str| {
