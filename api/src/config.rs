@@ -186,6 +186,11 @@ impl ClusterConfig {
                 "worker.project_disk = \"{disk}\": expected at least 1MiB; without this line, it is half of the disk"
             ));
         }
+        if let Some(size) = worker.project_shm.filter(|size| size.0 < 1 << 20) {
+            return fail(format!(
+                "worker.project_shm = \"{size}\": expected at least 1MiB; without this line, it is a quarter of the memory"
+            ));
+        }
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
         if let Some(mistake) =
             mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())

@@ -12,6 +12,7 @@ pub(crate) mod built_in;
 mod disk;
 pub(crate) mod fences;
 pub(crate) mod jail;
+mod memory;
 pub(crate) mod paths;
 pub(crate) mod private;
 
@@ -32,6 +33,7 @@ use store::buckets::default_uri;
 use store::{Credential, Identity};
 
 use self::acting::Acting;
+use self::disk::cleaning::only_cleans;
 use self::jail::Jail;
 use crate::exec::{COMPILE_VARIABLE, Client, Confinement, HostCache};
 use crate::tasks::surroundings::Surroundings;
@@ -89,6 +91,8 @@ pub(crate) struct Tenancy {
     pub(crate) jail: Option<Jail>,
     /// That of our own rank or replica, if that is confined.
     pub(crate) built_in: Option<Jail>,
+    /// Whether it may start although its project has too much on the disk.
+    pub(crate) only_cleans: bool,
     /// The local paths that our own code reads and writes for it.
     paths: Vec<PathBuf>,
     credential: Credential,
@@ -121,6 +125,8 @@ impl Tenancy {
         let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
             reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
+            only_cleans: tenant.is_strict
+                && matches!(assignment, Assignment::Command(it) if only_cleans(&it.spec)),
             tenant,
             jail,
             built_in,

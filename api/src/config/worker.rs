@@ -74,6 +74,9 @@ pub struct WorkerSection {
     /// With `--strict`: how much of the worker's disk each project may use. Default: half.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project_disk: Option<ByteSize>,
+    /// With `--strict`: the size of each project's /dev/shm on this host. Default: a quarter of the memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project_shm: Option<ByteSize>,
     /// With `--strict`: how many processes and threads each project may have on this host. Default: half
     /// of what the host allows.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -110,6 +113,7 @@ impl Default for WorkerSection {
             packages: None,
             project: None,
             project_disk: None,
+            project_shm: None,
             project_processes: None,
             reachable: Vec::new(),
             notices: NoticesSection::default(),

@@ -34,6 +34,7 @@ const HARMLESS: [&str; 30] = [
     "packages",
     "project",
     "project_disk",
+    "project_shm",
     "reachable",
     "region",
     "roles",

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::Address;
 use crate::spec::buckets::{Service, object_path};
 
+/// Each worker has its name in this label, which lists leave out. A project's users need it to reach their home there.
+pub const WORKER_LABEL: &str = "cohort/worker";
+
 /// What the leader tells a worker about the project of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -10,8 +10,8 @@ use nix::unistd::Pid;
 use crate::common::moto::{Moto, put};
 use crate::common::network::own_network;
 use crate::common::{
-    Running, ask, command, does, eventually, run, scratch, small_job, start, undisturbed_digest,
-    up_with_config, up_with_slots,
+    GUARD, Running, ask, command, does, eventually, run, scratch, small_job, start,
+    undisturbed_digest, up_with_config, up_with_slots,
 };
 
 const LINE: &str = "name = \"line\"\nalgorithm = \"linear-learner\"\n[channels]\ntrain = { uri = \"train.csv\" }\n\
@@ -143,6 +143,12 @@ fn model_servers_and_transforms_run_as_their_project() {
     let scores = own.join("new/scores/rows.csv.out");
     assert_eq!(fs::read_to_string(&scores).expect("written").lines().count(), 3);
     assert_eq!(fs::metadata(&scores).expect("written").uid(), user);
+    // A folder of the host keeps its owner, also if it is empty.
+    fs::create_dir(own.join("empty")).expect("created");
+    let line = "--project a transform line --data rows.csv --output empty";
+    let refused = run(command(&dir, &Vec::from_iter(line.split(' '))).current_dir(&own));
+    assert_eq!(fs::metadata(own.join("empty")).expect("it stays").uid(), 0);
+    assert!(refused.code != 0 && refused.stderr.contains("name a new folder"), "{refused:?}");
     does("transform line --data rows.csv --output s3://of-a/scores");
     let sealed = fs::read(store.join("buckets/of-a/scores/rows.csv.out")).expect("written");
     assert!(sealed.starts_with(b"COHORT"), "it is encrypted");
@@ -181,7 +187,9 @@ fn a_job_has_its_own_processes_and_temporary_folders() {
     assert!(of_host.is_empty(), "the host has {of_host:?}");
     // The processes of one job share theirs, but the next job of the project has others.
     let script = format!(
-        "! ls /tmp/{name} && rm -f /dev/shm/{name} && touch /tmp/$RANK && until ls /tmp/0 /tmp/1; do sleep 0.1; done"
+        "! ls /tmp/{name} && rm -f /dev/shm/{name} && touch /tmp/$RANK /dev/shm/{name}$RANK && \
+         timeout {} sh -c 'until ls /tmp/0 /tmp/1 /dev/shm/{name}0 /dev/shm/{name}1; do sleep 0.1; done'",
+        GUARD.as_secs()
     );
     ask(&dir, &["--project", "b", "run", "--ranks", "2", "sh", "-c", &script]).expect_code(0);
     does(&dir, "stop other");

@@ -8,7 +8,9 @@ use std::process::Command;
 
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, write_config};
-use crate::common::{Finished, Running, Scratch, eventually, program_under_test, run, scratch};
+use crate::common::{
+    Finished, GUARD, Running, Scratch, eventually, program_under_test, run, scratch,
+};
 
 /// A project's user may be unable to read the Python of the tests.
 const PYTHON: &str = "/usr/bin/python3";
@@ -54,6 +56,14 @@ try:
 except BlockingIOError:
     print("refused", "early" if count < 100 else "late", flush=True)
     time.sleep(600)
+"#;
+/// Runs its arguments after the first, which is the number of a system call. The kernel kills whoever makes that call.
+const FORBID: &str = r#"
+import ctypes, os, struct, sys
+code = [(0x20, 0, 0, 0), (0x15, 0, 1, int(sys.argv[1])), (6, 0, 0, 0x80000000), (6, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in code))
+assert ctypes.CDLL(None).prctl(22, ctypes.c_long(2), struct.pack("HP", 4, ctypes.addressof(code))) == 0
+os.execv(sys.argv[2], sys.argv[2:])
 "#;
 
 /// One coordinator with roles. Its commands run after the words `before`.
@@ -145,6 +155,13 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
     .map(|address| TcpListener::bind(address).expect("listens"));
     let _datagrams = UdpSocket::bind("127.0.0.1:8000").expect("listens");
     let site = Site::start(&[], ["vision", "speech"]);
+    // As under systemd's `SystemCallFilter=@system-service`, which a cluster without strict roles may have.
+    let bpf = nix::libc::SYS_bpf.to_string();
+    let around = [PYTHON, "-c", FORBID, bpf.as_str()];
+    let plain = Running::start(&mut site.line(&site.config("p", ""), &around, "worker --name p"));
+    site.runs("vision", ["sh", "-c", "true"]).expect_code(0);
+    plain.stop();
+
     let workers = ["a", "b"].map(|name| {
         let config = site.config(name, "[worker]\nreachable = [\"127.0.0.1:8001\"]\n");
         Running::start(&mut site.line(&config, &[], &format!("worker --slots 1 --name {name}")))
@@ -162,6 +179,11 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
     reaches("vision", "");
     // This runs on the other worker, as a further rank would.
     reaches("speech", " speech");
+    for name in ["a", "b"] {
+        let asks = format!("--project vision run --host-label cohort/worker={name} -- pwd");
+        let told = site.does(&asks);
+        assert!(told.contains(&format!("/{name}/runs/")), "{told}");
+    }
     workers.into_iter().for_each(Running::stop);
 }
 
@@ -171,8 +193,8 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
     // The processes of a user count on the whole machine, so no other test has these projects.
     let site = Site::start(&[], ["modest", "greedy"]);
     site.does("roles on --strict");
-    let (config, disk) =
-        (site.config("w", "[worker]\nproject_processes = 100\n"), site.folder.join("w"));
+    let limits = "[worker]\nproject_processes = 100\nproject_shm = \"4MiB\"\n";
+    let (config, disk) = (site.config("w", limits), site.folder.join("w"));
     fs::create_dir(&disk).expect("a folder");
     let mount = format!("mount -t tmpfs -o size=64m disk {}; exec \"$@\"", disk.display());
     let around = ["unshare", "--mount", "sh", "-ec", mount.as_str(), "sh"];
@@ -185,18 +207,45 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
     let work = "head -c 8M /dev/zero | cat > \"$CLUSTER_CHECKPOINT_DIR/state\"";
     let signal = site.folder.join("given/go");
     let waits = format!(
-        "echo step $((6 * 7)); until [ -e {} ]; do sleep 0.1; done; {work}",
+        "echo step $((6 * 7)); timeout {} sh -c 'until [ -e {} ]; do sleep 0.1; done'; {work}",
+        GUARD.as_secs(),
         signal.display()
     );
     let steady = site.begins("modest", ["sh", "-ec", &waits], "step 42");
 
-    for place in ["$HOME", "/tmp"] {
-        let fills =
-            format!("for n in $(seq 100); do head -c 1M /dev/zero > {place}/$n; done; sleep 600");
-        let ended = site.runs("greedy", ["sh", "-c", &fills]);
-        assert!(ended.code != 0 && ended.stderr.contains("worker.project_disk"), "{ended:?}");
-        eventually("free space", || (free_megabytes() > 56).then_some(()));
+    // Shared memory has a limit, and is freed when the project has no task any more.
+    let full = site.runs("greedy", ["sh", "-c", "head -c 5M /dev/zero > /dev/shm/large"]);
+    assert!(full.code != 0 && format!("{full:?}").contains("No space left"), "{full:?}");
+    let fits = "head -c 3M /dev/zero > /dev/shm/small";
+    for project in ["modest", "greedy"] {
+        site.runs(project, ["sh", "-c", fits]).expect_code(0);
     }
+
+    let fills = |place: &str| {
+        let script = format!(
+            "mkdir {place}; for n in $(seq 100); do head -c 1M /dev/zero > {place}/$n; sleep 0.01; done; sleep 600"
+        );
+        let ended = site.runs("greedy", ["sh", "-c", &script]);
+        assert!(ended.code != 0 && ended.stderr.contains("worker.project_disk"), "{ended:?}");
+    };
+    fills("/tmp/large");
+    eventually("free space", || (free_megabytes() > 54).then_some(()));
+    site.runs("greedy", ["sh", "-c", "mkdir -p ~/.cache; echo mine | tee ~/work ~/.cache/work"])
+        .expect_code(0);
+    fills("$HOME/large");
+    site.runs("modest", ["sh", "-ec", work]).expect_code(0);
+
+    // Its home stays. The refusal says how to make it smaller, which also works on a full disk.
+    let refused = site.runs("greedy", ["sh", "-c", "true"]);
+    let advice = refused.stderr.split('`').find_map(|it| it.strip_prefix("cluster run "));
+    let advice = format!("--project greedy run {}", advice.expect(&refused.stderr));
+    assert!(refused.code != 0 && site.does(&advice).contains("home/large"), "{refused:?}");
+    assert_ne!(site.ask(&advice.replace(" -- ", " --env LD_PRELOAD=own.so -- ")).code, 0);
+    let rest = format!("{seen}/projects/greedy/home/large/rest");
+    fs::write(rest, vec![0; 32 << 20]).expect_err("the disk is full");
+    site.does(&format!("{}/large", advice.replace("du -ahd1", "rm -r")));
+    site.runs("greedy", ["sh", "-c", "cat ~/work ~/.cache/work"]).expect_code(0);
+
     let _sleepers = site.begins("greedy", [PYTHON, "-c", SLEEPERS], "refused early");
     site.runs("modest", ["sh", "-ec", work]).expect_code(0);
     fs::write(&signal, "").expect("written");

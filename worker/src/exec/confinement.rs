@@ -134,13 +134,17 @@ impl Confinement {
         // Programs open these pipes again, for example as `/dev/stdout`.
         for pipe in [1, 2].into_iter().chain(plan.replica.as_ref().map(|replica| replica.pipe)) {
             let path = format!("/proc/self/fd/{pipe}");
-            // A confined replica chooses them, and could pass a named pipe of the host.
-            if fs::read_link(&path).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:")) {
+            if is_unnamed_pipe(Path::new(&path)) {
                 chown(path, Some(jail.user.id), None)?;
             }
         }
         jail.user.assume()
     }
+}
+
+/// A confined replica chooses the pipes of its programs, and could pass a named pipe of the host.
+fn is_unnamed_pipe(descriptor: &Path) -> bool {
+    fs::read_link(descriptor).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:"))
 }
 
 impl Client {
@@ -179,5 +183,23 @@ impl Client {
             fs::rename(draft, self.folder.join(name))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+
+    use super::*;
+    use crate::paths::descriptor;
+
+    #[test]
+    fn a_user_is_given_no_named_pipe() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("pipe:[1]");
+        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).expect("made");
+        let named = fs::File::options().read(true).write(true).open(path).expect("opened");
+        let unnamed = fs::File::from(OwnedFd::from(io::pipe().expect("a pipe").0));
+        assert!(is_unnamed_pipe(&descriptor(&unnamed)) && !is_unnamed_pipe(&descriptor(&named)));
     }
 }

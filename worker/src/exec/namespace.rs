@@ -156,7 +156,7 @@ pub(crate) fn upper(changes: &Path) -> PathBuf {
 }
 
 /// Whether this process, which may mount, is outside of every user namespace.
-pub(super) fn is_real_root() -> bool {
+pub(crate) fn is_real_root() -> bool {
     let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     users.split_whitespace().eq(["0", "0", "4294967295"])
 }

@@ -81,6 +81,16 @@ impl ControlGroups {
         Self { prefix: String::new(), found: Found { memory: None, cpu: None }.into() }
     }
 
+    /// Call this before a process enters a fence. On a host with only version 2, the first task with limits moves all processes
+    /// of the worker's group, and would take one out of the fence that it has just entered.
+    fn settle(&self) {
+        let given = |controller| Own::find(Path::new("/"), controller).and_then(Own::given);
+        let mut groups = [Controller::Memory, Controller::Cpu].into_iter().filter_map(given);
+        if self.found.get().is_none() && groups.any(|group| group.is_unified) {
+            self.found();
+        }
+    }
+
     fn found(&self) -> &Found {
         self.found.get_or_init(|| {
             let find = |controller| {
@@ -123,19 +133,21 @@ impl ControlGroups {
 
 /// Allows the groups below `folder` to have limits.
 fn enable(folder: &Path, controller: Controller) -> io::Result<()> {
-    let change = format!("+{}", controller.name());
-    let enable = || fs::write(folder.join("cgroup.subtree_control"), &change);
-    match enable() {
-        Err(error) if error.raw_os_error() == Some(Errno::EBUSY as i32) => {
-            let leaf = folder.join(OWN_LEAF);
-            fs::create_dir_all(&leaf)?;
-            for pid in processes(folder) {
-                enter(&leaf, pid)?;
+    // Only the host's root group lacks this file, and only that may keep its processes. Any other refuses `+memory` then. It
+    // accepts `+cpu`, but becomes "threaded", and no process can enter the groups below it any more.
+    if folder.join("cgroup.type").exists() {
+        let leaf = folder.join(OWN_LEAF);
+        // They may start others meanwhile.
+        for _ in 0..LOOKS_MAX {
+            let inside = processes(folder);
+            if inside.is_empty() {
+                break;
             }
-            enable()
+            fs::create_dir_all(&leaf)?;
+            inside.into_iter().try_for_each(|pid| enter(&leaf, pid))?;
         }
-        other => other,
     }
+    fs::write(folder.join("cgroup.subtree_control"), format!("+{}", controller.name()))
 }
 
 fn limit_memory(group: &Group, limit: ByteSize) -> io::Result<()> {
@@ -283,7 +295,8 @@ impl TaskGroup {
 
 fn processes(group: &Path) -> BTreeSet<i32> {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-    text.lines().filter_map(|line| line.parse().ok()).collect()
+    // 0 is a process of another namespace. Written to a group, it would mean the worker itself.
+    text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0).collect()
 }
 
 fn enter(group: &Path, pid: i32) -> io::Result<()> {
@@ -318,6 +331,26 @@ mod tests {
     use api::{Generation, Rank};
 
     use super::*;
+
+    #[test]
+    fn a_group_of_version_2_is_emptied_before_it_gets_a_controller() {
+        let name = format!("cohort-test-{}", std::process::id());
+        let folder = fence::parent().map(|parent| parent.join(name));
+        let Some(folder) = folder.filter(|folder| fs::create_dir(folder).is_ok()) else {
+            return eprintln!("SKIPPED: no control groups of version 2 can be created here");
+        };
+        let mut child = Command::new("sleep").arg("600").spawn().expect("starts");
+        let pid = child.id().cast_signed();
+        enter(&folder, pid).expect("enters");
+        // The host may not offer it.
+        let _ = enable(&folder, Controller::Cpu);
+        let (moved, kind) =
+            (processes(&folder.join(OWN_LEAF)), fs::read_to_string(folder.join("cgroup.type")));
+        remove(&folder.join(OWN_LEAF));
+        remove(&folder);
+        assert!(!child.wait().expect("a child").success());
+        assert_eq!((moved, kind.expect("a type").trim()), ([pid].into(), "domain"));
+    }
 
     #[test]
     fn a_limited_task_is_in_its_group_with_what_it_starts_until_both_are_removed() {

@@ -160,6 +160,10 @@ impl RunFolders {
         Self { root, stores: stores.into(), worker, runs: Mutex::default() }
     }
 
+    pub(crate) fn worker(&self) -> &Name {
+        &self.worker
+    }
+
     /// The folder that contains those of all commands.
     pub(crate) fn root(&self) -> PathBuf {
         self.root.clone()

@@ -219,7 +219,8 @@ impl Task {
             }
         }
         if let Some(Fenced { fence, disk }) = fenced {
-            drop(fence);
+            // The last task of a project frees its shared memory.
+            let _ = tokio::task::spawn_blocking(move || drop(fence)).await;
             disk.leave().await;
         }
         info!(task = %id, %cause, "task ended");
@@ -244,7 +245,8 @@ impl Task {
             let (shared, workload) = (self.shared.clone(), self.id.workload.clone());
             let enter = async {
                 let jail = tenancy.jail.clone().or_else(|| tenancy.built_in.clone());
-                *fenced = Fences::admit(shared, tenancy.tenant.clone(), jail, workload).await?;
+                let (tenant, only_cleans) = (tenancy.tenant.clone(), tenancy.only_cleans);
+                *fenced = Fences::admit(shared, tenant, jail, workload, only_cleans).await?;
                 tenancy.enter().await
             };
             self.acting = tokio::select! {

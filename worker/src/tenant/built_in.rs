@@ -9,10 +9,10 @@
 #![allow(unsafe_code, reason = "changing the environment is only safe without other threads")]
 
 use std::ffi::CString;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 
 use api::Generation;
@@ -20,11 +20,12 @@ use api::TaskId;
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::session::{Assignment, RankOrder};
 use api::protocol::tenant::Reach;
+use nix::errno::Errno;
 use nix::sys::prctl::{set_dumpable, set_no_new_privs};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::statvfs::{FsFlags, fstatvfs};
-use nix::unistd::{Gid, setgid};
+use nix::unistd::{AccessFlags, Gid, access, setgid};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use store::broker::Rights;
@@ -55,6 +56,8 @@ const KEPT_PREFIXES: [&str; 10] = [
 ];
 /// All but these.
 const SECRET_ENDS: [&str; 5] = ["KEY", "TOKEN", "SECRET", "HEADER", "CONNECTION_STRING"];
+/// The mode with which a folder is created. It tells the other processes of a transform that the folder is not the host's own.
+const NEW_FOLDER: u32 = 0o1700;
 
 /// How one process confines itself.
 #[derive(Debug, Serialize, Deserialize)]
@@ -179,6 +182,15 @@ impl Plan {
             unsafe { std::env::set_var(name, folder) };
         }
         user.assume()?;
+        let is_closed = |it: &&Path| access(*it, AccessFlags::W_OK) == Err(Errno::EACCES);
+        if let Some(output) = self.output.as_deref().filter(is_closed) {
+            return Err(io::Error::other(format!(
+                "`{}` exists, and the user `{}` (id {}) may not write to it: name a new folder as the output",
+                output.display(),
+                user.name,
+                user.id
+            )));
+        }
         Ok(set_dumpable(is_apart)?)
     }
 
@@ -269,24 +281,31 @@ fn open_own(reach: &Reach, path: &Path) -> io::Result<File> {
     Ok(folder)
 }
 
-/// Creates the folder for the output of a transform, and gives it to the user unless it has content.
+/// Creates the folder for the output of a transform, for the user. One that exists keeps its owner.
 fn make_output(jail: &Jail, reach: &Reach, path: &Path) -> io::Result<()> {
     let start = path.ancestors().find(|folder| folder.is_dir()).unwrap_or(path);
     let mut folder = open_own(reach, start)?;
     if fstatvfs(&folder)?.flags().contains(FsFlags::ST_RDONLY) {
-        return Err(nix::errno::Errno::EROFS.into());
+        return Err(Errno::EROFS.into());
     }
-    for part in path.strip_prefix(start).into_iter().flatten().filter(|part| *part != "..") {
-        let next = descriptor(&folder).join(part);
-        // Another process of the transform may be first.
-        let is_new = fs::create_dir(&next).is_ok();
-        folder = open_folder(&next)?;
-        if is_new {
+    // Another process of the transform may be first, and may not have come this far.
+    let give = |folder: &File, is_new: bool| -> io::Result<()> {
+        let found = folder.metadata()?;
+        if is_new || (found.uid() == 0 && found.mode() & 0o1777 == NEW_FOLDER) {
+            if found.uid() == 0 {
+                fchown(folder, Some(jail.user.id), None)?;
+            }
             folder.set_permissions(Permissions::from_mode(0o755))?;
         }
-    }
-    if folder.metadata()?.uid() == 0 && fs::read_dir(descriptor(&folder))?.next().is_none() {
-        fchown(&folder, Some(jail.user.id), None)?;
+        Ok(())
+    };
+    give(&folder, false)?;
+    for part in path.strip_prefix(start).into_iter().flatten().filter(|part| *part != "..") {
+        let next = descriptor(&folder).join(part);
+        let is_new = DirBuilder::new().mode(NEW_FOLDER).create(&next).is_ok();
+        folder = open_folder(&next)?;
+        // The user may have put another folder in its place.
+        give(&folder, is_new && folder.metadata()?.uid() != 0)?;
     }
     Ok(())
 }

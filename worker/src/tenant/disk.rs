@@ -2,8 +2,10 @@
 //!
 //! Few file systems have quotas turned on, so the worker watches. Asking for the free space costs nothing. Files are counted
 //! only when so much of it has gone that some project could be over its limit. Then the folders of its ended commands are
-//! deleted, and if that is not enough, its tasks are killed and its home is emptied.
+//! deleted, and if that is not enough, its tasks are killed and its caches are deleted. Its users' files are never deleted. If
+//! they alone are too much, its tasks are refused, except those that can only look at files and delete them.
 
+pub(super) mod cleaning;
 mod count;
 
 use std::collections::BTreeMap;
@@ -12,12 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use api::protocol::tenant::WORKER_LABEL;
 use api::shown::bytes;
 use api::units::ByteSize;
 use api::{Name, lock};
 use tokio::sync::watch;
 use tracing::warn;
 
+use self::cleaning::{delete_caches, keep_spare};
 use self::count::{Space, Used, count};
 use crate::exec::container::delete_changes;
 use crate::tasks::process::Group;
@@ -45,8 +49,10 @@ pub(super) struct Disks {
 struct State {
     tasks: Vec<Arc<Entry>>,
     is_watched: bool,
-    /// The projects that are over their limit, by their folders. They start no task.
+    /// The projects that are being brought within their limit, by their folders. Their new tasks wait.
     over: BTreeMap<PathBuf, Excess>,
+    /// Those for which that has failed, each with the error for its new tasks.
+    refused: BTreeMap<PathBuf, String>,
     /// The bytes of each project at the last count, when that ended, and how long it took.
     used: BTreeMap<PathBuf, u64>,
     counted: Option<(Instant, Duration)>,
@@ -59,6 +65,8 @@ struct State {
 struct Entry {
     project: PathBuf,
     workload: Name,
+    /// Such a task is neither refused nor killed.
+    only_cleans: bool,
     /// Why it must end.
     verdict: watch::Sender<Option<String>>,
     processes: Arc<OnceLock<Group>>,
@@ -69,8 +77,6 @@ struct Entry {
 struct Excess {
     limit: u64,
     why: String,
-    /// Whether its home may be deleted. One that is idle and within its share does not lose it for what others do.
-    is_at_fault: bool,
 }
 
 /// Counts a task among those of its project until it is dropped.
@@ -99,16 +105,33 @@ impl Disks {
         Space::of(&self.folders.root().with_file_name(""))
     }
 
-    /// Waits until the project with this home is within its limit.
+    fn spare(&self) -> PathBuf {
+        self.folders.root().with_file_name("spare")
+    }
+
+    /// Waits until the project with this home is within its limit. Fails if only its users can see to that.
     pub(super) async fn admit(
         self: &Arc<Self>,
         home: &Path,
         workload: Name,
+        only_cleans: bool,
     ) -> io::Result<DiskUse> {
         let project = home.parent().unwrap_or(home).to_owned();
+        let is_refused = lock(&self.state).refused.contains_key(&project);
+        if is_refused || only_cleans {
+            let disks = Arc::clone(self);
+            let prepare = move || match only_cleans {
+                true if disks.space().is_ok_and(|it| it.free >= reserve(&it)) => {}
+                true => drop(delete_changes(&disks.spare())),
+                // Somebody may have deleted files since the last count.
+                false => disks.enforce(),
+            };
+            tokio::task::spawn_blocking(prepare).await.map_err(io::Error::other)?;
+        }
         let entry = Arc::new(Entry {
             project,
             workload,
+            only_cleans,
             verdict: watch::Sender::new(None),
             processes: Arc::default(),
         });
@@ -126,6 +149,10 @@ impl Disks {
             state.is_watched = true;
         }
         let is_within = !state.over.contains_key(&entry.project);
+        let refusal = state.refused.get(&entry.project).filter(|_| is_within && !entry.only_cleans);
+        if let Some(refusal) = refusal {
+            return Err(io::Error::other(refusal.clone()));
+        }
         state.tasks.extend(is_within.then(|| Arc::clone(entry)));
         Ok(is_within)
     }
@@ -161,8 +188,11 @@ impl Disks {
         let mut state = lock(&self.state);
         state.taken += state.free.saturating_sub(space.free);
         state.free = space.free;
-        let asked =
-            state.used.iter().filter(|(folder, _)| project.is_none_or(|it| it == folder.as_path()));
+        // A project whose tasks are refused cannot grow.
+        let is_asked = |folder: &Path| {
+            project.is_none_or(|it| it == folder) && !state.refused.contains_key(folder)
+        };
+        let asked = state.used.iter().filter(|(folder, _)| is_asked(folder));
         let used = asked.map(|(_, used)| *used).max().unwrap_or(0);
         let room = self.limit_on(&space).saturating_sub(used + state.taken);
         // Another count would find what the last one has found.
@@ -181,19 +211,29 @@ impl Disks {
         let took = began.elapsed();
         let over = {
             let mut state = lock(&self.state);
-            let is_busy = |project: &Path| state.tasks.iter().any(|it| it.project == project);
-            let found = excesses(&all, self.limit_on(&space), &space, is_busy);
+            let found = excesses(&all, self.limit_on(&space), &space, self.folders.worker());
             for (project, excess) in found {
                 state.over.entry(project).or_insert(excess);
             }
             state.over.retain(|project, _| all.contains_key(project));
-            state.over.clone()
+            let over = state.over.clone();
+            state.refused.retain(|project, _| over.contains_key(project));
+            over
         };
         for (project, excess) in over {
-            if all.get_mut(&project).is_none_or(|used| self.reduce(&project, used, &excess, &space))
-            {
-                lock(&self.state).over.remove(&project);
+            let Some(used) = all.get_mut(&project) else { continue };
+            if self.reduce(&project, used, &excess, &space) {
+                let mut state = lock(&self.state);
+                state.over.remove(&project);
+                state.refused.remove(&project);
+                if used.total() > excess.limit {
+                    let refusal = refusal(&project, used, &excess.why, self.folders.worker());
+                    state.refused.insert(project, refusal);
+                }
             }
+        }
+        if space.free > 2 * reserve(&space) {
+            keep_spare(&self.spare(), space.size);
         }
         let mut state = lock(&self.state);
         state.used = all.into_iter().map(|(project, used)| (project, used.total())).collect();
@@ -204,7 +244,9 @@ impl Disks {
     fn reduce(&self, project: &Path, used: &mut Used, excess: &Excess, space: &Space) -> bool {
         let mut tasks = lock(&self.state).tasks.clone();
         tasks.retain(|it| it.project == project);
-        let has_tasks = |name: &Name| tasks.iter().any(|it| it.workload == *name);
+        let busy = Vec::from_iter(tasks.iter().map(|it| it.workload.clone()));
+        let has_tasks = |name: &Name| busy.contains(name);
+        tasks.retain(|it| !it.only_cleans);
         let is_killed = |task: &Arc<Entry>| task.verdict.borrow().is_some();
         let goes_on = |name: &Name| tasks.iter().any(|it| it.workload == *name && !is_killed(it));
         let kill = |victim: Victim| {
@@ -228,18 +270,18 @@ impl Disks {
             // Killed tasks save their files before they leave.
             return !tasks.iter().any(is_killed);
         }
-        // Its next task needs some room. Only the caches can be made again, so the home stays for as long as it can.
-        let caches = ["models", "built-in", "home/.cache"].map(|part| (part, excess.limit / 2));
-        let home = excess.is_at_fault.then_some(("home", excess.limit / 10 * 9));
-        for (part, most) in caches.into_iter().chain(home) {
-            let folder = project.join(part);
-            if used.own > most && folder.symlink_metadata().is_ok() {
-                warn!(folder = %folder.display(), why = excess.why, "deleting files of a project");
-                if let Err(error) = delete_changes(&folder) {
-                    warn!(folder = %folder.display(), %error, "cannot delete a folder");
-                }
-                used.own = space.used_in(project, used.user);
-            }
+        if !busy.is_empty() {
+            return true;
+        }
+        // Its next task needs some room.
+        let (user, mut has_deleted) = (used.user, false);
+        delete_caches(project, || {
+            let own = if has_deleted { space.used_in(project, user) } else { used.own };
+            has_deleted |= own > excess.limit / 2;
+            own > excess.limit / 2
+        });
+        if has_deleted {
+            used.own = space.used_in(project, user);
         }
         true
     }
@@ -288,29 +330,42 @@ fn excesses(
     all: &BTreeMap<PathBuf, Used>,
     limit: u64,
     space: &Space,
-    is_busy: impl Fn(&Path) -> bool,
+    worker: &Name,
 ) -> Vec<(PathBuf, Excess)> {
     let totals = all.iter().map(|(project, used)| (project.clone(), used.total()));
     let over = totals.clone().filter(|(_, used)| *used > limit).map(|(project, _)| {
         let why = format!(
-            "its project has more than {} on the disk of this worker: write less, or raise worker.project_disk",
+            "its project has more than {} on the disk of worker `{worker}`: write less, or raise worker.project_disk",
             bytes(limit)
         );
-        (project, Excess { limit, why, is_at_fault: true })
+        (project, Excess { limit, why })
     });
     let (over, reserve) = (Vec::from_iter(over), reserve(space));
     match totals.max_by_key(|(_, used)| *used) {
         Some((project, used)) if over.is_empty() && space.free < reserve && used > 4 * reserve => {
             let why = format!(
-                "the disk of this worker is nearly full, and its project has the most there, {}: write less, or give the \
-                 worker a larger disk",
+                "the disk of worker `{worker}` is nearly full, and its project has the most there, {}: write less, or give \
+                 the worker a larger disk",
                 bytes(used)
             );
-            let excess = Excess { limit: used - reserve, why, is_at_fault: is_busy(&project) };
-            vec![(project, excess)]
+            vec![(project, Excess { limit: used - reserve, why })]
         }
         _ => over,
     }
+}
+
+/// Says what a project has, and how its users can delete it.
+fn refusal(project: &Path, used: &Used, why: &str, worker: &Name) -> String {
+    let unsaved = match used.total() - used.own {
+        0 => String::new(),
+        rest => format!(". Its jobs have {} there, which deleting them frees", bytes(rest)),
+    };
+    format!(
+        "{why}{unsaved}. Its home has {}, and until it has less only `du`, `ls` and `rm` start there: in an empty folder, run \
+         `cluster run --host-label {WORKER_LABEL}={worker} -- du -ahd1 {}`, and then `rm -r PATH` in the same way",
+        bytes(used.own),
+        project.join("home").display()
+    )
 }
 
 /// Whose tasks are killed.
@@ -367,13 +422,13 @@ mod tests {
             let all = ["a", "b"].map(PathBuf::from).into_iter().zip(sizes.map(|it| used(it, &[])));
             let mut space = Space::default();
             (space.size, space.free) = (1_000, free);
-            let found = excesses(&all.collect(), 500, &space, |_| false).into_iter();
+            let found = excesses(&all.collect(), 500, &space, &"w".parse().expect("a name"));
             Vec::from_iter(
-                found.map(|(it, excess)| format!("{} {}", it.display(), excess.is_at_fault)),
+                found.iter().map(|(it, excess)| format!("{} {}", it.display(), excess.limit)),
             )
         };
-        assert_eq!(over([501, 400], 10), ["a true"]);
-        assert_eq!(over([480, 490], 30), ["b false"]);
+        assert_eq!(over([501, 400], 10), ["a 500"]);
+        assert_eq!(over([480, 490], 30), ["b 440"]);
         assert!(over([400, 500], 100).is_empty() && over([10, 20], 0).is_empty());
     }
 }

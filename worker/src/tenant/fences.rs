@@ -1,5 +1,5 @@
-//! What `--strict` adds to the jail of a task: its project's own loopback, no metadata service, and limits of processes and
-//! disk. A worker that cannot do all this serves at most one project.
+//! What `--strict` adds to the jail of a task: its project's own loopback, no metadata service, and limits of processes,
+//! shared memory and disk. A worker that cannot do all this serves at most one project.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,9 +16,14 @@ use nix::unistd::geteuid;
 use super::disk::{DiskUse, Disks};
 use super::is_inherited;
 use super::jail::Jail;
+use super::memory::{MemoryUse, remove_unused};
+use crate::exec::namespace::is_real_root;
 use crate::host::cgroup::{Fence, processes_max};
 use crate::tasks::run_folder::RunFolders;
 use crate::tasks::surroundings::Surroundings;
+
+/// The shared memory of a project if the host's memory is unknown. To the kernel, 0 means no limit.
+const MEMORY_MIN: u64 = 64 << 20;
 
 /// The fences of a worker's projects.
 #[derive(Default)]
@@ -30,6 +35,8 @@ pub(crate) struct Fences {
     /// The addresses of hosts and ports, so that only the first task waits for a name server.
     resolved: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
     disks: Option<Arc<Disks>>,
+    /// That of the one project of a worker that is root but has no fences. It stays until the worker ends.
+    memory: Mutex<BTreeMap<String, MemoryUse>>,
 }
 
 /// What a task holds while it runs.
@@ -40,7 +47,9 @@ pub(crate) struct Fenced {
 
 impl Fences {
     pub(crate) fn new(settings: &WorkerSection, folders: Arc<RunFolders>) -> Self {
-        let obstacle = probe().err();
+        // A worker that was killed may have left some. Most hosts have none.
+        let _ = remove_unused();
+        let obstacle = probe(settings.project.is_some()).err();
         let isolation = Isolation {
             can_confine: obstacle.is_none(),
             obstacle: obstacle.unwrap_or_default(),
@@ -56,6 +65,7 @@ impl Fences {
         tenant: Tenant,
         jail: Option<Jail>,
         workload: Name,
+        only_cleans: bool,
     ) -> io::Result<Option<Fenced>> {
         let Self { isolation, disks, .. } = &shared.fences;
         if !tenant.is_strict {
@@ -66,6 +76,10 @@ impl Fences {
             return Err(io::Error::other(format!("its worker {}", isolation.limit())));
         }
         if !isolation.can_confine {
+            if let Some(jail) = jail {
+                let memory = shared.fences.memory_of(&jail, &shared)?;
+                lock(&shared.fences.memory).insert(jail.memory_name(), memory);
+            }
             return Ok(None);
         }
         let (Some(jail), Some(disks)) = (jail, disks.clone()) else {
@@ -73,24 +87,31 @@ impl Fences {
                 "cannot confine it: its project has no user on this host",
             ));
         };
-        let disk = disks.admit(&jail.home(), workload).await?;
+        let disk = disks.admit(&jail.home(), workload, only_cleans).await?;
         let fence = tokio::task::spawn_blocking(move || {
-            shared.fences.of(jail.user.id, &tenant, disks.limit()?, &shared)
+            shared.fences.of(&jail, &tenant, disks.limit()?, &shared)
         });
-        let fence = fence.await.map_err(io::Error::other)?.map_err(|error| {
-            io::Error::other(format!("cannot give the project its own loopback: {error}"))
-        })?;
-        Ok(Some(Fenced { fence, disk }))
+        Ok(Some(Fenced { fence: fence.await.map_err(io::Error::other)??, disk }))
+    }
+
+    fn memory_of(&self, jail: &Jail, shared: &Surroundings) -> io::Result<MemoryUse> {
+        let usual = shared.resources.memory.0 / 4;
+        let bytes = self.settings.project_shm.map_or(usual.max(MEMORY_MIN), |it| it.0);
+        MemoryUse::new(&jail.memory_name(), bytes).map_err(|error| {
+            io::Error::other(format!(
+                "cannot give the project its own /dev/shm: {error}; a worker that is root needs the capability SYS_ADMIN"
+            ))
+        })
     }
 
     fn of(
         &self,
-        user: u32,
+        jail: &Jail,
         tenant: &Tenant,
         file_bytes: u64,
         shared: &Surroundings,
     ) -> io::Result<Arc<Fence>> {
-        let open = self.open(tenant, shared);
+        let (user, open) = (jail.user.id, self.open(tenant, shared));
         let mut made = lock(&self.made);
         if let Some(fence) = made.get(&user).and_then(Weak::upgrade) {
             return Ok(fence);
@@ -99,7 +120,15 @@ impl Fences {
             .settings
             .project_processes
             .map_or_else(|| processes_max() / 2, |it| it.get().into());
-        let fence = Fence::new(&shared.control_groups, user, &open, (processes, file_bytes))?;
+        let made_now = Fence::new(&shared.control_groups, user, &open, (processes, file_bytes));
+        let mut fence = made_now.map_err(|error| {
+            io::Error::other(format!(
+                "cannot give the project its own loopback: {error}; allow the worker to load BPF programs and to create \
+                 control groups, or start it with --project"
+            ))
+        })?;
+        // The server for warm restarts has it mounted, and outlives the tasks.
+        fence.keep(self.memory_of(jail, shared)?);
         let fence = Arc::new(fence);
         made.insert(user, Arc::downgrade(&fence));
         Ok(fence)
@@ -134,8 +163,8 @@ impl Fences {
     }
 }
 
-/// Why this worker cannot confine tasks.
-fn probe() -> Result<(), String> {
+/// Why this worker cannot confine tasks. `is_dedicated`: whether it has a project, whose tasks it also runs if it cannot.
+fn probe(is_dedicated: bool) -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("it is not root".into());
     }
@@ -144,7 +173,12 @@ fn probe() -> Result<(), String> {
     if !trial.is_ok_and(|thread| thread.join().unwrap_or(false)) {
         return Err("it lacks the capability SYS_ADMIN".into());
     }
-    Fence::probe()
+    Fence::probe()?;
+    if !is_real_root() {
+        return Err("it is root only in a user namespace".into());
+    }
+    // Hosts audit the system call `bpf`, and some kill a service for it. Most clusters never need it.
+    if is_dedicated { Fence::try_filter() } else { Ok(()) }
 }
 
 /// `HOST:PORT` of a URL. One of uv's indexes can begin with `NAME=`, and a proxy needs no scheme.

@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::reach::without_links;
 
+use super::memory;
 use super::private::{Temporary, replaced};
 use crate::exec::container::delete_changes;
 use crate::exec::namespace::{bind, mounts_in, protect};
@@ -149,7 +150,7 @@ impl Jail {
         };
         let (user, own) =
             (User::of(&tenant.project, &folder), worker.join("projects").join(&folder));
-        let memory = format!("{folder}.{}", user.id);
+        let memory = memory::folder(&memory_name(&own, &user)).join("programs");
         Self {
             writable: vec![own.join("home"), run.clone()],
             temporary: tenant.is_strict.then(|| Temporary { folder: run.clone(), memory }),
@@ -166,7 +167,7 @@ impl Jail {
     pub(super) fn for_built_in(&self, task: &TaskId) -> Self {
         let own = |it: &Temporary| Temporary {
             folder: self.many(task),
-            memory: format!("{}.built-in", it.memory),
+            memory: it.memory.with_file_name("built-in"),
         };
         let temporary = self.temporary.as_ref().map(own);
         Self { writable: vec![self.built_in()], temporary, ..self.clone() }
@@ -180,6 +181,11 @@ impl Jail {
     /// Whether it has its own temporary folders, and must see only its own processes.
     pub(crate) fn is_private(&self) -> bool {
         self.temporary.is_some()
+    }
+
+    /// What the project's shared memory is called on this host.
+    pub(super) fn memory_name(&self) -> String {
+        memory_name(&self.own, &self.user)
     }
 
     pub(crate) fn home(&self) -> PathBuf {
@@ -392,6 +398,10 @@ impl Shown {
         let real = fs::read_link(descriptor(&opened))?;
         Ok(Self { opened, real, given: path.to_owned(), is_writable })
     }
+}
+
+fn memory_name(project: &Path, user: &User) -> String {
+    format!("{}.{}", project.file_name().unwrap_or_default().display(), user.id)
 }
 
 fn named(step: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {

@@ -12,37 +12,31 @@ use crate::exec::container::delete_changes;
 use crate::exec::namespace::{bind, mounts_in};
 use crate::paths::descriptor;
 
-const MEMORY: &str = "/dev/shm";
-/// The folder there with those of all projects.
-const ALL_MEMORY: &str = "/dev/shm/cohort-projects";
+pub(super) const MEMORY: &str = "/dev/shm";
 
 /// The temporary folders of a task. They belong to root, so that the user cannot replace what is mounted in them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Temporary {
     /// Contains those on the disk.
     pub(super) folder: PathBuf,
-    /// The name of that in memory. NCCL and MPI need one for all processes of a job on the host.
-    pub(super) memory: String,
+    /// That in memory. NCCL and MPI need one for all processes of a job on the host.
+    pub(super) memory: PathBuf,
 }
 
 impl Temporary {
     /// Each folder, and where the task sees it.
     fn places(&self) -> [(PathBuf, &'static str); 3] {
-        let memory = Path::new(ALL_MEMORY).join(&self.memory);
         [
             (self.folder.join("tmp"), "/tmp"),
             (self.folder.join("var-tmp"), "/var/tmp"),
-            (memory, MEMORY),
+            (self.memory.clone(), MEMORY),
         ]
     }
 
     pub(super) fn prepare(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
         let places = self.places().into_iter().filter(|(_, seen)| Path::new(seen).is_dir());
-        for (path, seen) in places {
-            if seen == MEMORY {
-                make(Path::new(ALL_MEMORY), 0o700)?;
-            }
+        for (path, _) in places {
             make(&path, 0o1777)?;
         }
         Ok(())
@@ -66,7 +60,7 @@ pub(super) fn open_folder(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)
 }
 
-fn open_of_root(path: &Path) -> io::Result<File> {
+pub(super) fn open_of_root(path: &Path) -> io::Result<File> {
     let folder = open_folder(path)?;
     match folder.metadata()?.uid() {
         0 => Ok(folder),
@@ -83,7 +77,7 @@ pub(super) fn replaced(path: &Path) -> io::Error {
 }
 
 /// Makes a folder of root, in place of anything else.
-fn make(path: &Path, mode: u32) -> io::Result<()> {
+pub(super) fn make(path: &Path, mode: u32) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if !found.is_dir() => fs::remove_file(path)?,
         Ok(found) if found.uid() != 0 => delete_changes(path)?,

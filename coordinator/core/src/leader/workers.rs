@@ -10,7 +10,7 @@ use std::sync::Arc;
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::price::{HostPrice, SlotRate};
 use api::protocol::session::{CoordinatorMessage, ExitCause, LeaveScope, TaskView, WorkerHello};
-use api::protocol::tenant::Isolation;
+use api::protocol::tenant::{Isolation, WORKER_LABEL};
 use api::records::{Placement, WorkerView};
 use api::resources::{GrantedResources, HostResources};
 use api::units::Span;
@@ -182,8 +182,10 @@ impl Leader {
             draft.because(format!("refused worker `{}`: {reason}", hello.name));
             return draft.effect(Effect::CloseSession { session, reason });
         }
-        let WorkerHello { name, host, slots, resources, price, incarnation, tasks: views, .. } =
-            hello;
+        let WorkerHello {
+            name, host, slots, mut resources, price, incarnation, tasks: views, ..
+        } = hello;
+        resources.labels.insert(WORKER_LABEL.to_owned(), name.to_string());
         let former = self.workers.remove(&name);
         if let Some(replaced) = former.as_ref().and_then(|worker| worker.session) {
             self.sessions.remove(&replaced);
@@ -576,11 +578,13 @@ impl Leader {
         let (state, reason) = worker.state();
         let in_slots =
             worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
+        let mut resources = HostResources::clone(&worker.resources);
+        resources.labels.remove(WORKER_LABEL);
         WorkerView {
             name: name.clone(),
             host: worker.host.clone(),
             slots: worker.slots,
-            resources: HostResources::clone(&worker.resources),
+            resources,
             used: unstarted + in_slots.count() as u32,
             attached: worker.session.is_some(),
             state,

@@ -6,6 +6,7 @@
     reason = "a process must be in the group before it runs, so it enters between fork and exec"
 )]
 
+use std::any::Any;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -23,6 +24,8 @@ use super::{ControlGroups, remove};
 
 /// Before it, the filter is skipped on hosts that also use the network controllers of version 1.
 const KERNEL_MIN: [u32; 2] = [5, 15];
+/// Since then, a task can have a `/proc` with its own options.
+const KERNEL_FOR_PROC: [u32; 2] = [5, 8];
 
 /// The group is deleted when this is dropped, and what is left in it is killed.
 #[derive(Debug)]
@@ -30,13 +33,17 @@ pub(crate) struct Fence {
     folder: PathBuf,
     filter: Filter,
     limits: [(Resource, u64); 2],
+    kept: Vec<Box<dyn Any + Send + Sync>>,
 }
 
 impl Fence {
-    /// Tries whether this host can have one. It changes nothing.
+    /// Looks whether this host can have one. It only reads files.
     pub(crate) fn probe() -> Result<(), String> {
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let version = Vec::from_iter(release.split('.').map_while(|it| it.parse::<u32>().ok()));
+        if version[..] < KERNEL_FOR_PROC[..] {
+            return Err("its Linux is older than 5.8".into());
+        }
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         if version[..] < KERNEL_MIN[..]
             && ["net_cls", "net_prio"].iter().any(|it| groups.contains(it))
@@ -46,6 +53,14 @@ impl Fence {
         let folder = parent().ok_or("it has no control groups of version 2")?;
         access(&folder, AccessFlags::W_OK)
             .map_err(|error| format!("it cannot write to `{}` ({error})", folder.display()))?;
+        match Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
+            true => Ok(()),
+            false => Err("its Linux has no BPF".into()),
+        }
+    }
+
+    /// Tries what only the kernel can tell.
+    pub(crate) fn try_filter() -> Result<(), String> {
         Filter::load(0, &[])
             .map(drop)
             .map_err(|error| format!("it cannot load BPF programs ({error})"))
@@ -64,14 +79,20 @@ impl Fence {
         for (resource, limit) in &mut limits {
             *limit = getrlimit(*resource)?.1.min(*limit);
         }
+        groups.settle();
         let filter = Filter::load(user, open)?;
         let name =
             format!("{}project-{}", groups.prefix, random_hex::<8>().map_err(io::Error::other)?);
         let folder = parent().ok_or(io::ErrorKind::NotFound)?.join(name);
         fs::create_dir(&folder)?;
-        let fence = Self { folder, filter, limits };
+        let fence = Self { folder, filter, limits, kept: Vec::new() };
         fence.extend_to(&fence.folder)?;
         Ok(fence)
+    }
+
+    /// Keeps something that its processes need until this is dropped.
+    pub(crate) fn keep(&mut self, needed: impl Any + Send + Sync) {
+        self.kept.push(Box::new(needed));
     }
 
     /// Makes it hold in another group of version 2, to which some of its processes move.

@@ -60,6 +60,11 @@ pub(super) fn program(
     if let Some(network) = &network {
         assignment.peers = network.inner_peers();
     }
+    let only_cleans = tenancy.is_some_and(|it| it.only_cleans);
+    if only_cleans {
+        // With the paths of the user's shell, `rm` could be any program.
+        assignment.spec.shell.clear();
+    }
     let argv = ranks::argv(&assignment, &machine);
     let mut environment = shell::variables(&assignment.spec.shell, |name| std::env::var(name).ok());
     environment.extend(ranks::variables(task, &assignment, &machine));
@@ -208,7 +213,7 @@ pub(super) fn program(
         prepared,
         site: Some(folders.changes(task).join("site")),
         needs_site: false,
-        package: Some(site.cache("modules")),
+        package: (!only_cleans).then(|| site.cache("modules")),
         confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),
         client,
