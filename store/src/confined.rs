@@ -345,4 +345,19 @@ mod tests {
         });
         assert!(!at("other/new").exists());
     }
+
+    #[test]
+    fn only_strict_roles_refuse_a_folder_that_contains_the_cluster() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (own, cluster) = (folder.path(), folder.path().join(".cohort"));
+        for is_strict in [false, true] {
+            let [allowed, denied] = [own, &cluster].map(|it| vec![crate::reach::address(it)]);
+            let reach = Reach { project: "a".into(), allowed, denied, is_strict };
+            within(Some(Arc::new(Confinement { reach, store: String::new(), rule: None })), || {
+                assert_eq!(Sandbox::reading(own).is_err(), is_strict);
+                assert_eq!(Sandbox::writing(own, None).is_err(), is_strict);
+                assert!(Sandbox::writing(&cluster, None).is_err());
+            });
+        }
+    }
 }

@@ -242,11 +242,50 @@ fn a_new_leader_finishes_a_deletion() {
     gate.hold(false);
     eventually("the deletion", || (!objects().contains("jobs/gone/")).then_some(()));
     assert!(objects().contains("jobs/kept/"));
-    let (runtime, client) = client_of(&at);
+    wait_for_deletions(&at);
+}
+
+fn wait_for_deletions(at: &Path) {
+    let (runtime, client) = client_of(at);
     let list =
         api::protocol::command::Command::List { kind: "deletion".into(), id_prefix: String::new() };
     let notes = || runtime.block_on(client.execute::<Vec<Value>>(&list)).expect("a list");
     eventually("the end of its note", || notes().is_empty().then_some(()));
+}
+
+#[test]
+fn an_import_outlasts_the_deletion_of_the_same_files() {
+    let Some(server) = Moto::start() else { return };
+    server.make_bucket("store");
+    let (folder, gate) = (&*scratch(), Gate::before(&server.address));
+    let ([at, ..], _running) = coordinators(folder, &gate, Some("s3://store/prefix"));
+    // Only the coordinators wait at the gate.
+    let (direct, model) = (folder.join("direct.toml"), folder.join("model"));
+    let settings = fs::read_to_string(&at).expect("written");
+    fs::write(&direct, settings.replace(&gate.address, &server.address)).expect("written");
+    fs::create_dir(&model).expect("created");
+    fs::write(model.join("inference.py"), "def model_fn(folder): ...\n").expect("written");
+    let import = || start(&direct, &["register", model.to_str().expect("UTF-8"), "--group", "g"]);
+    let ask = |request: &str| http(&server.address, request, SIGNED, b"");
+    let objects = || {
+        let listed = ask("GET /store?list-type=2&prefix=prefix/imported").1;
+        let keys = listed.split("<Key>").skip(1).filter_map(|it| it.split('<').next());
+        Vec::from_iter(keys.map(str::to_owned))
+    };
+    import().finish().expect_code(0);
+    let whole = objects();
+    line(&at, "delete g:1 --kind model").expect_code(0);
+    wait_for_deletions(&at);
+    gate.hold(true);
+    line(&at, "delete model:1 --kind model").expect_code(0);
+    // The import writes it last.
+    ask(&format!("DELETE /store/{}", whole.last().expect("the list of its files")));
+    let importing = import();
+    eventually("the second copy", || (objects() == whole).then_some(()));
+    gate.hold(false);
+    importing.finish().expect_code(0);
+    wait_for_deletions(&at);
+    assert_eq!(objects(), whole);
 }
 
 fn client_of(config: &Path) -> (tokio::runtime::Runtime, client::ClusterClient) {

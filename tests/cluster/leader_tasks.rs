@@ -128,6 +128,29 @@ fn an_import_that_exhausts_its_memory_fails_and_no_coordinator_notices() {
 }
 
 #[test]
+fn a_model_cannot_name_the_host_from_which_it_is_imported() {
+    let folder = &*scratch();
+    let Some(cluster) = Cluster::start(folder, 1) else { return };
+    let other = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let url = format!("http://{}", other.local_addr().expect("bound"));
+    let script = repository("tests/cluster/sagemaker/heavy.py");
+    let create = |variable: String| {
+        let args = [script.to_str().expect("UTF-8"), "remote", &variable];
+        client(&cluster.python, &cluster.config, &args)
+    };
+    let refused = create(format!("HF_ENDPOINT={url}")).expect_code(1).stderr;
+    assert!(refused.contains("HF_ENDPOINT is not available"), "{refused}");
+    create(format!("HF_MODEL_ID={url}/org/model")).expect_code(0);
+    let status = cluster.imported("remote");
+    assert!(
+        status["failure"].as_str().is_some_and(|it| it.contains("no model of the hub")),
+        "{status}"
+    );
+    other.set_nonblocking(true).expect("set");
+    assert!(other.accept().is_err());
+}
+
+#[test]
 fn a_task_without_memory_for_its_threads_ends() {
     for memory in ["8B", "16MiB", "24MiB"] {
         let folder = &*scratch();

@@ -13,8 +13,8 @@ use crate::common::moto::{self, Moto};
 use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
 use crate::common::{
-    Running, ask, assert_nowhere, command, eventually, free_ports, run, scratch, small_job, start,
-    try_http, up, wait_for_leader, wait_for_workers,
+    Running, ask, assert_nowhere, command, eventually, free_ports, run, scratch, start, try_http,
+    up, wait_for_leader, wait_for_workers,
 };
 
 const SECRET: &str = "secret-of-the-store";
@@ -22,17 +22,33 @@ const SECRET: &str = "secret-of-the-store";
 const GET: &str = r#"curl -sS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
     -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$AWS_ENDPOINT_URL/$0""#;
 
+const PIPELINE: &str = r#"
+name = "p"
+steps.one.run = { command = "cp $CLUSTER_DATA_IN/* $CLUSTER_OUTPUT_DIR", data.in = "s3://vision/t.csv" }
+steps.two.run = { command = "grep a,b,y $CLUSTER_DATA_IN/t.csv", data.in = "{steps.one.output}" }
+steps.score.transform = { model = "{steps.fit.model}", data = "{steps.one.output}/t.csv" }
+[steps.fit.job]
+algorithm = "linear-learner"
+channels.train.uri = "{steps.one.output}/t.csv"
+hyperparameters = { predictor_type = "regressor", epochs = 1, label = "y" }
+"#;
+
 /// The status of a request with these keys.
 fn s3(keys: &Value, url: &str, more: &[&str]) -> String {
+    answer(keys, url, more).lines().last().unwrap_or_default().to_owned()
+}
+
+/// Its body, and a line with the status.
+fn answer(keys: &Value, url: &str, more: &[&str]) -> String {
     let text = |name: &str| keys[name].as_str().unwrap_or_default();
     let mut curl = Command::new("curl");
-    curl.args(["-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", "--aws-sigv4"]);
+    curl.args(["-s", "--noproxy", "*", "-w", "\n%{http_code}", "--aws-sigv4"]);
     curl.args(["aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-u"]);
     curl.arg(format!("{}:{}", text("AccessKeyId"), text("SecretAccessKey")));
     if !text("SessionToken").is_empty() {
         curl.arg("-H").arg(format!("x-amz-security-token: {}", text("SessionToken")));
     }
-    run(curl.args(more).arg(url)).stdout.trim().to_owned()
+    run(curl.args(more).arg(url)).stdout
 }
 
 #[test]
@@ -79,7 +95,7 @@ fn the_default_project_reads_neither_an_unclaimed_bucket_nor_a_backup() {
 }
 
 #[test]
-fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
+fn workers_and_tasks_work_with_keys_for_only_their_places() {
     let Ok(minio) = std::env::var("COHORT_TEST_MINIO") else {
         return eprintln!("SKIPPED: COHORT_TEST_MINIO is not set: `tests/run --all` installs it");
     };
@@ -99,11 +115,23 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
         let create = || s3(&root, &format!("{url}/{bucket}"), &["-X", "PUT"]) == "200";
         eventually("a bucket", || create().then_some(()));
     }
-    let (job, text) = (small_job(folder, ""), folder.join("text.txt"));
-    let put = ["-T", text.to_str().expect("UTF-8")];
-    for key in ["vision/text.txt", "speech/text.txt", "store/c/jobs/other/a"] {
+    let table = folder.join("t.csv");
+    let rows = String::from_iter((0..60).map(|a| format!("{a},{},{}\n", a % 7, 2 * a)));
+    fs::write(&table, format!("a,b,y\n{rows}")).expect("written");
+    let put = ["-T", table.to_str().expect("UTF-8")];
+    for key in [
+        "vision/t.csv",
+        "speech/t.csv",
+        "store/c/jobs/other/a",
+        "store/c/files/old/t.csv",
+        "store/c/files/projects/default/t.csv",
+    ] {
         assert_eq!(s3(&root, &format!("{url}/{key}"), &put), "200");
     }
+    let stored = |part: &str| {
+        let has = || answer(&root, &format!("{url}/store?list-type=2"), &[]).contains(part);
+        eventually(part, || has().then_some(()));
+    };
 
     make_certificates(folder);
     let settings = format!(
@@ -126,43 +154,91 @@ fn a_worker_without_keys_trains_and_a_task_reaches_only_its_places() {
     wait_for_workers(&config, 1);
     assert_nowhere(&own, SECRET);
 
-    let data = "channels.train.uri=s3://vision/text.txt";
-    does(&format!("submit {} --follow --project vision --set {data}", job.display()));
-    does("deploy small --project vision");
-    let line =
-        ["run", "--project", "vision", "--data", "in=s3://vision/text.txt", "--", "sh", "-c"];
-    let listed = ask(&config, &[&line[..], &["echo read $(ls $CLUSTER_DATA_IN)"]].concat());
-    assert!(listed.expect_code(0).stdout.contains("text.txt"));
+    let code = folder.join("code");
+    fs::create_dir(&code).and_then(|()| fs::write(code.join("p.toml"), PIPELINE)).expect("written");
+    let in_code = |line: &[&str]| run(command(&config, line).current_dir(&code)).expect_code(0);
+    let pipeline = ["--project", "vision", "pipeline", "run", "p.toml"];
+    let [_, again] = [(); 2].map(|()| in_code(&pipeline));
+    assert!(format!("{}{}", again.stdout, again.stderr).contains("4 cached"), "{}", again.stderr);
+    let job = does("--json models").last_json()["name"].as_str().expect("a name").to_owned();
+    stored(&format!("c/jobs/{job}/logs/"));
+
+    let features = "--feature id:integer --feature at:float --feature b:integer";
+    does(&format!("--project vision features create g --id id --time at {features}"));
+    let asks = |request: &str, key: &str, body: &str| {
+        let header = format!("authorization: Bearer {}\r\n", key.trim());
+        try_http(&http, request, &header, body.as_bytes()).expect("an answer")
+    };
+    let token = fs::read_to_string(folder.join("tls/token")).expect("the token");
+    let record = r#"{"put": [{"id": 1, "at": 1700000000, "b": 3}]}"#;
+    assert_eq!(asks("PUT /features/g/records", &token, record).0, 200);
+    does(&format!("--project vision deploy {job} --name fit --capture 100 --features g --async"));
+    for (request, more) in [("id,a\n1,3\n", ""), ("a,b\n1,3\n", " --async --wait")] {
+        let file = folder.join("request.csv");
+        fs::write(&file, request).expect("written");
+        does(&format!("--project vision predict fit --input {}{more}", file.display()));
+    }
+    does("--project vision stop fit");
+    stored("c/files/projects/vision/capture/");
+
+    let both = "a=s3://store/c/files/projects/default/t.csv --data b=s3://store/c/files/old/t.csv";
+    for data in [both, "b=s3://store/c/files/old/"] {
+        does(&format!("run --data {data} -- true"));
+    }
+    in_code(&["run", "--name", "sent", "--", "cat", "p.toml"]);
 
     let store = ClusterConfig::load(&config).expect("settings").store;
-    let (project, buckets) = ("vision".into(), vec!["vision".into()]);
-    let reach =
-        store::reach::of(&Tenant { project, buckets, ..Tenant::default() }, &store.uri, &[]);
-    let policy = store::issued::policy(&reach, &store.uri, &[("jobs/own/".into(), true)], &[]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let keys = runtime.block_on(store::issued::issue(&store, "task", Some(&policy))).expect("keys");
-    for (key, more, status) in [
-        ("vision/text.txt", &[][..], "200"),
-        ("store/c/jobs/own/a", &put[..], "200"),
-        ("store/c/files/projects/vision/a", &put[..], "200"),
-        ("store/c/files/projects/speech/a", &put[..], "403"),
-        ("store/c/jobs/other/a", &[][..], "403"),
-        ("speech/text.txt", &[][..], "403"),
-        ("store", &[][..], "403"),
-    ] {
-        assert_eq!(s3(&keys, &format!("{url}/{key}"), more), status, "{key}");
-    }
-
-    // Also our own model server shows its credentials to get keys.
-    does("signing-key renew");
-    assert!(does("signing-key list").stdout.contains("replicas small"));
-
-    let key = fs::read_to_string(own.join("token")).expect("the worker's key");
-    let asks = |key: &str| {
-        let header = format!("authorization: Bearer {}\r\n", key.trim());
-        try_http(&http, "POST /store-keys", &header, b"").map(|answer| answer.0).ok()
+    let of_task = |project: &str, buckets: Vec<String>| {
+        let tenant = Tenant { project: project.into(), buckets, ..Tenant::default() };
+        let reach = store::reach::of(&tenant, &store.uri, &[]);
+        let policy = store::issued::policy(&reach, &store.uri, &[("jobs/own/".into(), true)], &[]);
+        runtime.block_on(store::issued::issue(&store, "task", Some(&policy))).expect("keys")
     };
-    assert_eq!((asks(&key), asks("wrong")), (Some(200), Some(401)));
+    let key = fs::read_to_string(own.join("token")).expect("the worker's key");
+    let grant = fs::read_to_string(own.join(format!("worker-w1/logs/{job}/g1/r0/grant")));
+    let grant = grant.expect("the grant of a task that has ended");
+    let of_worker = |body: &str| -> Value {
+        serde_json::from_str(&asks("POST /store-keys", &key, body).1).expect("keys")
+    };
+    let (task, default) =
+        (of_task("vision", vec!["vision".into()]), of_task("default", Vec::new()));
+    let [idle, worker, borrowed] =
+        [String::new(), format!("{job} {grant}"), format!("other {grant}")]
+            .map(|it| of_worker(&it));
+    let list = |prefix: &str| format!("store?list-type=2&prefix={}", prefix.replace('/', "%2F"));
+    let (late, logs) = (format!("store/c/jobs/{job}/logs/late"), list(&format!("c/jobs/{job}/")));
+    for (keys, key, more, status) in [
+        (&task, "vision/t.csv", &[][..], "200"),
+        (&task, "store/c/jobs/own/a", &put[..], "200"),
+        (&task, "store/c/files/projects/vision/a", &put[..], "200"),
+        (&task, "store/c/files/projects/speech/a", &put[..], "403"),
+        (&default, &list("c/files/old/"), &[][..], "200"),
+        (&default, &list("c/files/"), &[][..], "403"),
+        (&default, &list("c/files/pro"), &[][..], "403"),
+        (&default, &list("c/files/projects/"), &[][..], "403"),
+        (&default, &list("c/files/projects/vision/"), &[][..], "403"),
+        (&default, "store/c/files/projects/vision/a", &[][..], "403"),
+        (&worker, &late, &put[..], "200"),
+        (&worker, "store/c/files/projects/vision/a", &[][..], "403"),
+        (&idle, &logs, &[][..], "403"),
+        (&borrowed, &logs, &[][..], "403"),
+    ] {
+        assert_eq!(s3(keys, &format!("{url}/{key}"), more), status, "{key}");
+    }
+    for keys in [&task, &default, &idle, &worker, &borrowed] {
+        for key in ["store/c/jobs/other/a", "speech/t.csv", "store", &list("c/audit/")] {
+            assert_eq!(s3(keys, &format!("{url}/{key}"), &[]), "403", "{key}");
+        }
+    }
+    let logged = does(&format!("--json audit --action store-keys --target run/{job}")).stdout;
+    assert!(
+        logged.contains("worker-w1") && logged.contains(&format!(r#""job":"{job}""#)),
+        "{logged}"
+    );
+
+    let status = |key: &str| asks("POST /store-keys", key, "").0;
+    assert_eq!(status("wrong"), 401);
     does("revoke w1");
-    assert_eq!(asks(&key), Some(401));
+    assert_eq!(status(&key), 401);
 }

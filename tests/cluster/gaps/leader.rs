@@ -1,10 +1,11 @@
-//! With roles on, no link and no address leads a task of the leader out of its project.
+//! With strict roles, no link and no address leads a task of the leader out of its project.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use serde_json::Value;
 
+use crate::common::network::own_network;
 use crate::common::network::own_network;
 use crate::common::{ask, command, eventually, run, scratch, up};
 
@@ -23,6 +24,7 @@ steps.three.after = "two"
 
 #[test]
 fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
+    let Some(_network) = own_network() else { return };
     let Some(_network) = own_network() else { return };
     let folder = &*scratch();
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("opened");
@@ -59,7 +61,39 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
 
     symlink(other, own.join("away")).expect("linked");
     let writes = r#"steps.one.run.command = ["sh", "-c", "echo a > $CLUSTER_OUTPUT_DIR/file"]"#;
-    let told = ended(&start("away", &format!("outputs = 'file://OWN/away'\n{writes}")));
+    let writes_to =
+        |name: &str| ended(&start(name, &format!("outputs = 'file://OWN/{name}'\n{writes}")));
+    let reads = |data: &str| format!("steps.one.run = {{ command = 'true', data.in = '{data}' }}");
+    let is_cached = |name: &str| dir.join(format!("store/pipelines/{name}/cache")).exists();
+    let trigger = |name: &str, watched: &str| {
+        let options = "--every 100ms --settle 100ms --existing -- true";
+        does(&format!(
+            "--project a trigger create {name} --objects {}/{watched} {options}",
+            own.display()
+        ))
+    };
+    let fires = |name: &str| {
+        eventually("a run of the trigger", || {
+            let found = does(&format!("--json --project a trigger show {name}")).last_json();
+            (found["status"]["runs"] == 1).then_some(())
+        });
+    };
+
+    // Without strict roles, links work as they did.
+    let mounted = folder.join("mounted");
+    fs::create_dir(&mounted).and_then(|()| symlink(&mounted, own.join("mounted"))).expect("linked");
+    let told = writes_to("mounted");
+    assert_eq!(fs::read_dir(&mounted).expect("listed").count(), 1, "{told}");
+    ended(&start("plain", &reads("OWN/mounted")));
+    eventually("its result in the cache", || is_cached("plain").then_some(()));
+    trigger("plain", "mounted").expect_code(0);
+    fires("plain");
+    does("--project a trigger delete plain").expect_code(0);
+    symlink(dir, own.join("cluster")).expect("linked");
+    assert!(writes_to("cluster").contains(REFUSAL));
+
+    does("roles on --strict").expect_code(0);
+    let told = writes_to("away");
     let of_b = Vec::from_iter(fs::read_dir(other).expect("listed").flatten().map(|it| it.path()));
     assert_eq!(of_b.len(), 1, "the leader has written to another project: {of_b:?}");
     assert!(told.contains(REFUSAL), "{told}");
@@ -73,9 +107,7 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     assert!(told.contains(REFUSAL) && !told.contains("of-b"), "{told}");
 
     // A link within the project is followed, so the cache sees what it leads to.
-    let reads = |data: &str| format!("steps.one.run = {{ command = 'true', data.in = '{data}' }}");
     symlink(own.join("go"), own.join("data/inside")).expect("linked");
-    let is_cached = |name: &str| dir.join(format!("store/pipelines/{name}/cache")).exists();
     ended(&start("inside", &reads("OWN/data")));
     eventually("its result in the cache", || is_cached("inside").then_some(()));
     symlink(&secret, own.join("data/outside")).expect("linked");
@@ -85,14 +117,8 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
         assert!(miss.contains(REFUSAL) && !is_cached(name), "{told}");
     }
 
-    let options = "--every 100ms --settle 100ms --existing -- true";
-    let create =
-        format!("--project a trigger create new --objects {}/data {options}", own.display());
-    assert!(does(&create).expect_code(2).stderr.contains(REFUSAL));
+    assert!(trigger("new", "data").expect_code(2).stderr.contains(REFUSAL));
     fs::remove_file(own.join("data/outside")).expect("removed");
-    does(&create.replace(" new ", " own ")).expect_code(0);
-    eventually("a run for its own file", || {
-        let found = does("--json --project a trigger show own").last_json();
-        (found["status"]["runs"] == 1).then_some(())
-    });
+    trigger("own", "data").expect_code(0);
+    fires("own");
 }

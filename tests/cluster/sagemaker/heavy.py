@@ -29,7 +29,9 @@ def container(name: str) -> dict[str, object]:
         image = (
             f"{AWS}/huggingface-pytorch-tgi-inference:2.4.0-tgi3.0.1-gpu-py311-cu124-ubuntu22.04"
         )
-        return {"Image": image, "Environment": {"HF_MODEL_ID": "org/model"}}
+        # Further arguments are variables, as NAME=VALUE.
+        given = dict(argument.split("=", 1) for argument in sys.argv[2:])
+        return {"Image": image, "Environment": {"HF_MODEL_ID": "org/model", **given}}
     if name == "greedy":
         # Each of these numbers takes 32 bytes when it is parsed.
         files = {"model.json": b"[" + b"0," * 20_000_000 + b"0]", "model.safetensors": b""}
