@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use api::protocol::command::Command;
 use coordinator_core::kinds::KINDS;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::common::moto::{self, Gate, Moto};
 use crate::common::{
     Finished, Running, ask, ask_json, assert_nowhere, command, contents_below, eventually,
-    flip_a_byte, free_ports, http, roles, run, says, scratch, small_job, start, submit,
+    flip_a_byte, free_ports, http, roles, run, says, scratch, small_job, start, submit, up,
     up_with_config, wait_for_workers,
 };
 
@@ -40,13 +41,8 @@ fn noise(bytes: usize) -> Vec<u8> {
     all
 }
 
-fn records(at: &Path) -> BTreeMap<&'static str, String> {
-    let kinds = KINDS.iter().map(|kind| kind.name()).filter(|kind| *kind != "backup-schedule");
-    kinds.map(|kind| (kind, ask_json(at, &["get", kind]).expect_code(0).stdout)).collect()
-}
-
 #[test]
-fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
+fn a_second_backup_writes_little_and_a_file_stays_as_long_as_its_backups() {
     let folder = &*scratch();
     let (key, other) = (write_key(folder, 'a'), write_key(folder, 'b'));
     let (up, dir) = up_with_config(folder, "[coordinator]\narchive_after = \"10ms\"\n", 1);
@@ -78,7 +74,7 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
         "other files",
     );
     does(&format!("{set} {name} --key-file {key} {ONLY_LAST} 2"));
-    let (before, expected) = (contents_below(&place), records(&dir));
+    let before = contents_below(&place);
     let second = does("backup-schedule run").last_json();
     let mut new = contents_below(&place);
     new.retain(|path, content| before.get(path) != Some(&*content));
@@ -97,11 +93,17 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
     flip_a_byte(piece);
     assert_says(restore(&check), 9, &piece.file_name().expect("a name").to_string_lossy());
     fs::remove_file(piece).expect("removed");
-    assert_says(restore(&check), 9, "is missing");
+    let refused = restore(&check);
+    assert!(!refused.stderr.contains("WARN"), "{}", refused.stderr);
+    assert_says(refused, 9, "is missing");
     does("backup-schedule run");
     restore(&check).expect_code(0);
     assert_says(restore(" --check"), 2, "--key-file");
-    assert_says(restore(&format!(" --key-file {other} --check")), 2, "encrypted under key");
+    assert_says(
+        restore(&format!(" --key-file {other} --check")),
+        2,
+        "with which their schedule was set",
+    );
 
     // A file stays as long as a backup that has it.
     let kept = contents_below(&data);
@@ -117,7 +119,6 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
     assert!(contents_below(&data) == kept);
     fs::copy(folder.join("former/token"), dir.join("token")).expect("copied");
     let (_up, _) = up_with_config(folder, "", 1);
-    assert_eq!(records(&dir), expected);
     as_ann(&["job", "small"]).expect_code(0);
     assert_eq!(does("get backup-schedule nightly").last_json()["desired"], "stopped");
     assert!(size() >= 9);
@@ -126,6 +127,197 @@ fn a_second_backup_writes_little_and_restores_every_kind_of_record() {
     does("backup-schedule run");
     does("backup-schedule run");
     assert!(size() < 4, "{}", size());
+}
+
+#[test]
+fn a_restore_equals_the_original_in_every_kind_of_record() {
+    let (folder, ports) = (&*scratch(), free_ports(1));
+    let (key, source) = (write_key(folder, 'a'), folder.join("source"));
+    fs::create_dir(&source).expect("a folder");
+    fs::create_dir_all(folder.join("store/buckets/data")).expect("a bucket");
+    small_job(&source, "");
+    let pipeline = "name = 'asks'\n[steps.first]\ncallback = '?'\n[steps.second]\ncallback = '?'\nafter = 'first'";
+    for (file, text) in [
+        ("source/pipeline.toml", pipeline),
+        ("source/save.sh", "echo 1 > $CLUSTER_MODEL_DIR/weights"),
+        ("store/buckets/data/rows.csv", "id,at\n1,2\n"),
+    ] {
+        fs::write(folder.join(file), text).expect("written");
+    }
+    roles::make_certificates(folder);
+    let listen = "[http]\nlisten = \"127.0.0.1:0\"\n";
+    let at = &roles::write_config(folder, "c1", 1, ("127.0.0.1", &ports), listen);
+    let text = fs::read_to_string(at).expect("written");
+    let text = text.replace("[coordinator]", "[coordinator]\narchive_after = \"10ms\"");
+    fs::write(at, text).expect("written");
+    let coordinator = roles::start_coordinator(at);
+    let mut worker = Some(roles::start_worker(folder, "w1", 2, &ports));
+    wait_for_workers(at, 1);
+    let (runtime, client) = client_of(at);
+    for step in include_str!("every_kind.txt").lines().filter(|it| !it.starts_with('#')) {
+        if step == "---" {
+            worker.take().expect("one such line").stop();
+        } else if step.starts_with('{') {
+            let request: Command = serde_json::from_str(step).expect(step);
+            runtime.block_on(client.execute::<Value>(&request)).expect(step);
+        } else {
+            run(command(at, &Vec::from_iter(step.split(' '))).current_dir(&source)).expect_code(0);
+        }
+    }
+    let of_kind = |kind: &'static str| {
+        let mut all: Vec<Value> = runtime.block_on(client.records(kind, Vec::new())).expect(kind);
+        for record in &mut all {
+            // A restore moves this clock on, and stops the schedule in the middle of its backup.
+            record.pointer_mut("/status/accounted_ms").map(Value::take);
+            if kind == "backup-schedule" {
+                *record = record["spec"].take();
+            }
+        }
+        all
+    };
+    let records = || BTreeMap::from_iter(KINDS.iter().map(|it| (it.name(), of_kind(it.name()))));
+    eventually("a page of trials", || of_kind("tuning-page").pop());
+    let expected = eventually("a backup during which nothing changes", || {
+        let before = records();
+        line(at, "backup-schedule run").expect_code(0);
+        Some(records()).filter(|after| *after == before)
+    });
+    for (kind, all) in &expected {
+        assert!(!all.is_empty(), "every_kind.txt must create a record of the kind `{kind}`");
+    }
+
+    coordinator.stop();
+    for lost in ["c1", "store"] {
+        fs::remove_dir_all(folder.join(lost)).expect("removed");
+    }
+    line(at, &format!("restore {}/nightly --key-file {key}", folder.display())).expect_code(0);
+    let _coordinator = roles::start_coordinator(at);
+    wait_for_workers(at, 0);
+    for (kind, restored) in records() {
+        assert_eq!(restored, expected[kind], "{kind}");
+    }
+}
+
+/// A cluster with the files of the command `saves`, and one backup. Returns it, its folder, and how `restore` begins.
+fn with_a_backup(folder: &Path, keep_last: u32) -> (Running, PathBuf, String) {
+    let (dir, key) = (folder.join("cluster"), write_key(folder, 'a'));
+    let cluster = up(&dir, &[]);
+    line(&dir, "run --name saves echo saved").expect_code(0);
+    let place = format!("{}/nightly --key-file {key}", folder.display());
+    line(&dir, &format!("backup-schedule set {place} {ONLY_LAST} {keep_last}")).expect_code(0);
+    (cluster, dir, format!("restore {place}"))
+}
+
+/// The numbers of the backups that `restore` lists as whole.
+fn whole(dir: &Path, restore: &str) -> Vec<u64> {
+    let listed = line(dir, &format!("{restore} --list")).expect_code(0).stdout;
+    let all = listed.lines().map(|it| serde_json::from_str::<Value>(it).expect("JSON"));
+    all.filter(|it| it["is_whole"] == true).filter_map(|it| it["number"].as_u64()).collect()
+}
+
+#[test]
+fn a_change_keeps_the_other_options_and_announces_what_it_deletes() {
+    let folder = &*scratch();
+    let (_up, dir, restore) = with_a_backup(folder, 9);
+    let does = |words: &str| line(&dir, &format!("backup-schedule {words}")).expect_code(0);
+    let mut spec = does("show nightly").last_json()["spec"].take();
+    assert_eq!(does("set --every 24h").last_json()["next_deletes"], json!([]));
+    let changed = does("set --keep-last 3");
+    assert_eq!(changed.last_json()["next_deletes"], json!([1]));
+    assert_says(changed, 0, "backup 1 of 20");
+    let now = does("show nightly").last_json()["spec"].take();
+    assert!(now["every"].is_string(), "{now}");
+    (spec["cron"], spec["every"]) = (Value::Null, now["every"].clone());
+    spec["keep"]["last"] = 3.into();
+    assert_eq!(now, spec);
+
+    // Nor does a new schedule delete at once what it finds in its place.
+    does("delete nightly");
+    assert_says(line(&dir, "backup-schedule set --keep-last 1"), 2, "give its place");
+    let again = does(&format!("{} {ONLY_LAST} 2", restore.replacen("restore", "set", 1)));
+    assert_eq!(again.last_json()["next_deletes"], json!([1, 2, 3]));
+    assert_eq!(whole(&dir, &restore), [1, 2, 3, 4]);
+    does("run");
+    assert_says(line(&dir, "backup-schedule set --without-store"), 5, "would replace");
+    assert_eq!(whole(&dir, &restore), [4, 5]);
+}
+
+#[test]
+fn backups_of_an_emptied_store_replace_none_and_are_not_restored() {
+    let folder = &*scratch();
+    let (first, dir, restore) = with_a_backup(folder, 1);
+    fs::remove_dir_all(dir.join("store/jobs/saves")).expect("removed");
+    assert_says(line(&dir, "backup-schedule run"), 5, "the files of `saves`");
+    line(&dir, "delete saves").expect_code(0);
+    line(&dir, "backup-schedule run").expect_code(0);
+    // A leader marks the empty store as its own.
+    first.stop();
+    fs::remove_dir_all(dir.join("store")).expect("removed");
+    let second = up(&dir, &[]);
+    eventually("the mark", || contents_below(&dir.join("store/clusters")).pop_first());
+    assert_says(line(&dir, "backup-schedule run"), 5, "it was emptied");
+    assert_eq!(whole(&dir, &restore), [3]);
+    assert_says(line(&dir, &format!("{restore} --check")), 9, "it was emptied");
+    let asked = line(&folder.join("asked"), &format!("{restore} --number 4")).expect_code(0);
+    assert_eq!(asked.last_json()["is_whole"], false);
+
+    second.stop();
+    fs::remove_dir_all(dir.join("raft")).expect("removed");
+    let told = line(&dir, &restore).expect_code(0).last_json();
+    assert_eq!(
+        [&told["number"], &told["skipped"], &told["has_token"]],
+        [&json!(3), &json!([4]), &json!(true)]
+    );
+    let _third = up(&dir, &[]);
+    line(&dir, "backup-schedule run").expect_code(0);
+}
+
+#[test]
+fn a_damaged_backup_blocks_no_other_and_keeps_its_pieces() {
+    let folder = &*scratch();
+    let (_up, dir, restore) = with_a_backup(folder, 2);
+    let again = || line(&dir, "backup-schedule run").expect_code(0);
+    let check = |number: u64| line(&dir, &format!("{restore} --check --number {number}"));
+    again();
+    let head = folder.join("nightly/backups/0000000002");
+    let intact = fs::read(&head).expect("read");
+    flip_a_byte(&head);
+    assert_says(line(&dir, &format!("{restore} --list")), 0, "\"damage\":");
+    assert_says(check(2), 9, "backups/0000000002");
+    let other = line(&folder.join("other"), &restore).expect_code(0).last_json();
+    assert_eq!((&other["number"], &other["skipped"]), (&json!(1), &json!([2])));
+    assert_says(again(), 0, "delete `backups/0000000002`");
+    again();
+    assert_eq!(whole(&dir, &restore), [3, 4]);
+    assert!(line(&dir, "doctor").stdout.contains("backup 2 cannot be read"));
+    fs::write(&head, intact).expect("repaired");
+    check(2).expect_code(0);
+
+    // One without its index counts for no rule.
+    fs::remove_dir_all(folder.join("nightly/data/4")).expect("removed");
+    assert_says(again(), 0, "backup 4 cannot be read");
+    check(3).expect_code(0);
+    check(5).expect_code(0);
+}
+
+#[test]
+fn a_restore_with_another_token_is_told_at_each_step() {
+    const TOLD: &str = "does not open the signing keys";
+    let folder = &*scratch();
+    let (_up, dir, restore) = with_a_backup(folder, 1);
+    let listed = line(&dir, &format!("{restore} --list")).expect_code(0).last_json();
+    assert_eq!(listed["token_file"], json!(dir.join("token")));
+    let other = folder.join("other");
+    let restored = ask(&other, &Vec::from_iter(restore.split(' ')));
+    assert!(restored.stdout.contains(&format!("`cluster up --dir {}`", other.display())));
+    assert_says(restored, 0, listed["token_id"].as_str().expect("an id"));
+    let wrong = up(&other, &[]);
+    assert_says(line(&other, "doctor"), 1, TOLD);
+    wrong.signal(nix::sys::signal::Signal::SIGTERM);
+    assert!(wrong.finish().stderr.contains(TOLD));
+    fs::copy(dir.join("token"), other.join("token")).expect("copied");
+    let _right = up(&other, &[]);
+    assert!(!line(&other, "doctor").stdout.contains(TOLD));
 }
 
 #[test]
@@ -150,7 +342,7 @@ fn backups_of_a_running_job_come_by_themselves_and_a_failure_is_seen() {
     let set = format!("backup-schedule set {} --key-file {key}", place.display());
     line(&dir, &format!("{set} --every 1s --detach")).expect_code(0);
     eventually("two backups", || place.join("backups/0000000002").exists().then_some(()));
-    line(&dir, &set).expect_code(0);
+    line(&dir, "backup-schedule set --cron @yearly").expect_code(0);
     let metrics = || http(&address, "GET /metrics", "", b"").1;
     assert!(metrics().contains("cohort_backup_failed{schedule=\"nightly\"} 0"), "{}", metrics());
 
@@ -247,8 +439,7 @@ fn a_new_leader_finishes_a_deletion() {
 
 fn wait_for_deletions(at: &Path) {
     let (runtime, client) = client_of(at);
-    let list =
-        api::protocol::command::Command::List { kind: "deletion".into(), id_prefix: String::new() };
+    let list = Command::List { kind: "deletion".into(), id_prefix: String::new() };
     let notes = || runtime.block_on(client.execute::<Vec<Value>>(&list)).expect("a list");
     eventually("the end of its note", || notes().is_empty().then_some(()));
 }

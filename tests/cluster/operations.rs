@@ -368,6 +368,15 @@ fn prometheus_raises_the_alerts_and_answers_the_dashboard() {
     assert!(lost["annotations"]["description"].to_string().contains("last seen at 20"), "{lost}");
     assert_eq!(later.iter().filter_map(|query| has_data(query)).count(), 1, "there is no backup");
 
+    // Its place has other files.
+    let (place, key) = (folder.display().to_string(), folder.join("backup.key"));
+    fs::write(&key, "a".repeat(64)).expect("written");
+    ask(config, &["backup-schedule", "set", &place, "--key-file", &key.to_string_lossy()])
+        .expect_code(5);
+    assert_eq!(alert("CohortBackupFailed")["labels"]["schedule"], "nightly");
+    ask(config, &["stop", "nightly", "--kind", "backup-schedule"]).expect_code(0);
+    assert_eq!(alert("CohortBackupStopped")["labels"]["schedule"], "nightly");
+
     let leader = eventually("the leader", || {
         get("query?query=cohort_raft_leader")?["result"][0]["value"][1]
             .as_str()?

@@ -189,6 +189,7 @@ impl Fields<'_> {
         self.run("backup-schedule set", "nightly --key-file backup.key --without-store");
         self.run("backup-schedule run", "");
         self.run("restore", "nightly --key-file backup.key --list");
+        self.run("restore", "nightly --key-file backup.key --check");
         self.run("certs", "--output cluster/tls --new-authority");
         let folder = scratch();
         let hosts = crate::members::Hosts::new(&folder, 3);
