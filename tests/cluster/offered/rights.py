@@ -56,6 +56,7 @@ CREATED = {
     "apply": "alarm zz-alarm",
     "Cluster.Deploy": "endpoint zz-endpoint",
     "model-group": "model-group zz-group",
+    "notebook": "notebook zz-notebook",
     "pipeline save": "pipeline zz-pipeline",
 }
 BROKEN = "the row is wrong, or its answer does not come: "

@@ -102,9 +102,6 @@ def command_line() -> None:
     for line in ("jobs", "endpoints", "models", "runs"):
         assert "digits--in-speech" in ada.run(line), line
         assert shown_projects(line) == {"speech", "vision"} and "PROJECT" not in eve.run(line), line
-    for user in (ann, eve):
-        user.does("notebook lab --empty --detach")
-        user.does("stop lab")
     eve.does("tag digits whose=eve")
     same([it.does("get job digits")[0].get("tags") for it in (ann, eve)], [None, {"whose": "eve"}])
 
