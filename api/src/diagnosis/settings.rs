@@ -9,7 +9,7 @@ pub const HIDDEN: &str = "(hidden)";
 /// A shorter text would be found in ordinary words.
 const SECRET_BYTES_MIN: usize = 6;
 /// The keys whose texts are shown, besides those that have a text as their default.
-const HARMLESS: [&str; 30] = [
+const HARMLESS: [&str; 31] = [
     "account",
     "address",
     "apps_url",
