@@ -28,8 +28,6 @@ pub struct HostFacts {
     pub is_root: bool,
     /// Whether it is a coordinator whose kernel cannot confine the leader's tasks.
     pub lacks_landlock: bool,
-    /// Whether it is a coordinator whose token does not open the signing keys.
-    pub has_wrong_token: bool,
     /// Which projects that worker can serve with `--strict`.
     pub isolation: crate::protocol::tenant::Isolation,
     /// How far its clock is ahead of that of the receiver, which fills this in.

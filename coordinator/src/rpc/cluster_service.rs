@@ -223,7 +223,7 @@ impl Cluster for ClusterService {
         if request.get_ref().ask_hosts && rights.is_administrator {
             let records = self.entrance.raft.records();
             (hosts_json, (open_buckets, buckets_error)) = tokio::join!(
-                self.hosts.examine(&records, self.entrance.raft.keys()),
+                self.hosts.examine(&records),
                 self.hosts.open_buckets(Arc::clone(&records))
             );
         }

@@ -14,11 +14,9 @@ use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::team::{self, Bucket, places};
 use coordinator_core::moved::{Base, Move};
-use store::{Buckets, SigningKeys, Store};
+use store::{Buckets, Store};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
-
-use crate::raft_node::stored_keys;
 
 /// Time for the workers to answer: longer than they wait for the store. Those of earlier releases never answer.
 const WORKERS_WAIT: Duration = Duration::from_secs(15);
@@ -42,21 +40,13 @@ impl Hosts {
     }
 
     /// The facts as JSON: first those of this coordinator.
-    pub(super) async fn examine(
-        self: &Arc<Self>,
-        records: &Records,
-        keys: &SigningKeys,
-    ) -> Vec<Vec<u8>> {
-        let own = SigningKeys::of_token(keys.token());
-        let has_wrong_token = stored_keys(records).is_some_and(|it| !own.load(&it.json));
+    pub(super) async fn examine(self: &Arc<Self>, records: &Records) -> Vec<Vec<u8>> {
         // It cleans up also if the caller leaves.
-        let all = tokio::spawn(Arc::clone(self).ask(Base::of(records), has_wrong_token))
-            .await
-            .unwrap_or_default();
+        let all = tokio::spawn(Arc::clone(self).ask(Base::of(records))).await.unwrap_or_default();
         all.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
     }
 
-    async fn ask(self: Arc<Self>, base: Option<Base>, has_wrong_token: bool) -> Vec<HostFacts> {
+    async fn ask(self: Arc<Self>, base: Option<Base>) -> Vec<HostFacts> {
         let key = format!("probe/{}-doctor", store::nonce());
         let written = timeout(STORE_WAIT, self.store.put(&key, key.clone().into())).await;
         let mut error = match written {
@@ -96,7 +86,6 @@ impl Hosts {
         });
         let own = move || HostFacts {
             lacks_landlock: !store::confined::is_available(),
-            has_wrong_token,
             ..HostFacts::gather(&self.config, &uri, error.or(mistaken))
         };
         let own = tokio::task::spawn_blocking(own).await;

@@ -205,12 +205,6 @@ impl Report {
                 self.add(Check::Certificates, Failed, name, why, &advice);
             }
         }
-        if host.has_wrong_token {
-            let detail = "its token does not open the signing keys, so users' keys and stored secrets do not work";
-            let advice = "after a restore, copy the token that the cluster had at the time of the backup to cluster.token_file, and \
-                          start again; if it is lost, give up the keys and secrets with `cluster signing-key retire --force`";
-            self.add(Check::Secrets, Failed, name, detail, advice);
-        }
         for file in &host.open_files {
             let detail = format!("every user of the host can read `{}`", file.display());
             self.add(Check::Secrets, Warning, name, &detail, "run `chmod 600` on it");
