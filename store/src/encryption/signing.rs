@@ -50,11 +50,6 @@ fn accepted(versions: &[Version]) -> Vec<Secret> {
     versions.iter().rev().filter(|it| !it.is_retired).map(|it| it.secret.clone()).collect()
 }
 
-/// Shows that a token is retired to a coordinator that has only this one, and so cannot open the ring.
-fn retired_mark(token: &Secret) -> String {
-    derive_secret(token, "a retired token").reveal().to_owned()
-}
-
 /// Tells tokens apart without revealing them. Backups have it, so it must not change.
 pub fn token_id(token: &Secret) -> String {
     derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
@@ -72,8 +67,9 @@ impl Ring {
         // Not with the token itself: the leader opens whatever that has encrypted for a command.
         let seal = |token: &Secret| seal_secret(&derive_secret(token, RING), RING, &plain);
         let sealed: Vec<String> = accepted(&self.tokens).iter().map(seal).collect::<Option<_>>()?;
+        // A coordinator that has only one of these cannot open the ring, but must not accept its token.
         let retired = self.tokens.iter().filter(|it| it.is_retired);
-        let retired = Vec::from_iter(retired.map(|it| retired_mark(&it.secret)));
+        let retired = Vec::from_iter(retired.map(|it| token_id(&it.secret)));
         serde_json::to_vec(&serde_json::json!({ "sealed": sealed, "retired": retired })).ok()
     }
 
@@ -111,8 +107,8 @@ impl SigningKeys {
     /// Whether what [`Ring::seal`] has stored retires every token that is accepted here.
     pub fn are_retired_by(&self, stored: &[u8]) -> bool {
         let stored: serde_json::Value = serde_json::from_slice(stored).unwrap_or_default();
-        let Some(marks) = stored["retired"].as_array() else { return false };
-        self.tokens().iter().all(|token| marks.contains(&retired_mark(token).into()))
+        let Some(ids) = stored["retired"].as_array() else { return false };
+        self.tokens().iter().all(|token| ids.contains(&token_id(token).into()))
     }
 
     /// Follows all of them.
