@@ -37,4 +37,4 @@ pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
     StartError, StopReason, check_format, unpack_records,
 };
-pub use token_file::{former_token_file, replace_token, token_id};
+pub use token_file::{former_token_file, replace_token};

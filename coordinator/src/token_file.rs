@@ -11,8 +11,7 @@ use api::Secret;
 use api::config::former_tokens;
 use api::protocol::connect::read_token;
 use store::SigningKeys;
-use store::signing::number_in_use;
-pub use store::signing::token_id;
+use store::signing::{number_in_use, token_id};
 use tracing::{info, warn};
 
 /// Where the former token with this id is kept.

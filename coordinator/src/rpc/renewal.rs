@@ -18,14 +18,14 @@ use coordinator_core::kinds::team::{self, Key};
 use coordinator_core::kinds::{Kind, RecordOf};
 use futures::future::join_all;
 use store::SigningKeys;
-use store::signing::{Ring, Version, number_in_use};
+use store::signing::{Ring, Version, number_in_use, token_id};
 use tonic::{Code, Status};
 
 use crate::leader::leadership::Leadership;
 use crate::raft_node::{KEYS_LOCKED, stored_keys};
 use crate::rpc::entrance::Entrance;
 use crate::rpc::peers::Peers;
-use crate::token_file::{id_in_file, token_id};
+use crate::token_file::id_in_file;
 
 /// A new secret is used so much later, when every coordinator knows it.
 const NOTICE_MS: u64 = 2_000;

@@ -81,7 +81,7 @@ pub(crate) struct Jail {
     /// The cluster's secrets, backups and former stores, and the folders of other projects.
     pub(super) hidden: Vec<PathBuf>,
     /// The folders of the user that it sees.
-    pub(crate) writable: Vec<PathBuf>,
+    pub(super) writable: Vec<PathBuf>,
     /// Given if roles are strict.
     temporary: Option<Temporary>,
 }
@@ -133,7 +133,7 @@ impl User {
 
 impl Jail {
     /// `run`: the folder of the command. `secrets`: the files and folders of the cluster on this host.
-    pub(crate) fn new(
+    pub(super) fn new(
         tenant: &Tenant,
         run: PathBuf,
         store: Option<&Path>,
@@ -203,7 +203,7 @@ impl Jail {
     }
 
     /// Makes the folders of the user, and closes that of the store.
-    pub(crate) fn prepare(&self) -> io::Result<()> {
+    pub(super) fn prepare(&self) -> io::Result<()> {
         let _alone = lock(&PREPARING);
         self.store.as_deref().map(|store| self.close(store)).transpose()?;
         let mut projects =

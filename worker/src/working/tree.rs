@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -20,7 +19,7 @@ use nix::unistd::{AccessFlags, access, getgid, getuid};
 use super::journal::Journal;
 use super::{Found, START, Start, Time, Working, is_database, key, time_of};
 use crate::exec::namespace::{self, bind, hide};
-use crate::paths::first_names;
+use crate::paths::{descriptor, first_names};
 
 /// So many entries of the user's folder are looked at, the nearest first.
 const ENTRIES_MAX: usize = 50_000;
@@ -171,9 +170,7 @@ impl Working {
         let opened: Vec<_> = opened.collect();
         make_like(&namespace::upper(&self.own), &self.folder.metadata()?)?;
         namespace::plain_overlay(&[&mask, &self.folder], &self.own, &self.folder)?;
-        let shown = opened.iter().try_for_each(|(file, path)| {
-            bind(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())), path)
-        });
+        let shown = opened.iter().try_for_each(|(file, path)| bind(&descriptor(file), path));
         Ok(shown.inspect_err(|_| namespace::unmount(&self.folder))?)
     }
 

@@ -17,10 +17,11 @@ use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::team::Project;
 use serde_json::json;
+use store::signing::token_id;
 use store::{Store, StoreKey};
 
 use self::copy::{Copied, Target};
-use self::folder::{Folder, MANIFEST, Manifest, RECORDS, Sum, open_raw, token_id};
+use self::folder::{Folder, MANIFEST, Manifest, RECORDS, Sum, open_raw};
 use super::team;
 use crate::args::Global;
 use crate::certificates::make_private_folder;

@@ -88,7 +88,7 @@ async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBu
     let (mut saved, mut document) = (String::new(), json!({ "current": number, "all": all }));
     if let Some(token) = token {
         let file = file.unwrap_or_else(|| access.token_file.clone());
-        let kept = coordinator::former_token_file(&file, &coordinator::token_id(&former));
+        let kept = coordinator::former_token_file(&file, &store::signing::token_id(&former));
         coordinator::replace_token(&file, &token, [former]).or_usage(format!(
             "the token is renewed, but cannot be saved in `{}`; copy that of a coordinator, or renew it again with --output",
             file.display()

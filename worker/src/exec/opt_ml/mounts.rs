@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +12,7 @@ use nix::sys::stat::{Mode, SFlag, mknod};
 
 use super::{OPT_ML, OptMl, data};
 use crate::exec::namespace::{self, bind, errno};
+use crate::paths::descriptor;
 
 /// A folder of others that a process can change without changing it for them.
 pub(super) struct Layer {
@@ -111,7 +111,7 @@ fn make_opt_ml() -> Result<(), Errno> {
     let opt = Path::new("/opt");
     let former = File::open(opt).map_err(errno)?;
     mount(Some("tmpfs"), opt, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
-    let covered = PathBuf::from(format!("/proc/self/fd/{}", former.as_raw_fd()));
+    let covered = descriptor(&former);
     let filled = fs::create_dir(OPT_ML).and_then(|()| add(&covered, opt, &[]));
     // Better none than an incomplete one.
     filled.map_err(errno).inspect_err(|_| {

@@ -7,7 +7,6 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
@@ -84,7 +83,7 @@ impl View {
 
     /// Where the worker finds a path of the process that contains no links.
     pub(crate) fn locate(&self, path: &Path) -> PathBuf {
-        let root = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
+        let root = crate::paths::descriptor(&self.root);
         root.join(path.strip_prefix("/").unwrap_or(path))
     }
 

@@ -1,16 +1,17 @@
 //! Counts what each project has on the worker's disk.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use api::Name;
 use nix::sys::statvfs::statvfs;
 
 use crate::paths::descriptor;
+use crate::tenant::private::open_folder;
 
 /// Each level keeps two files open. A deeper tree could hide anything, so it counts as the whole disk.
 const DEPTH_MAX: u32 = 200;
@@ -107,9 +108,8 @@ struct Tally {
 impl Tally {
     /// False if it is too deep.
     fn add_folder(&mut self, path: &Path, depth: u32) -> bool {
-        let flags = libc::O_DIRECTORY | libc::O_NOFOLLOW;
         // It may just have been deleted.
-        let Ok(folder) = File::options().read(true).custom_flags(flags).open(path) else {
+        let Ok(folder) = open_folder(path) else {
             return true;
         };
         for entry in fs::read_dir(descriptor(&folder)).into_iter().flatten().flatten() {

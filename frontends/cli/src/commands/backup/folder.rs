@@ -8,7 +8,6 @@ use std::path::Path;
 
 use api::config::{EncryptionSection, StoreSection};
 use api::{Address, ExitClass};
-pub(super) use coordinator::token_id;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
@@ -39,7 +38,7 @@ pub(super) struct Manifest {
     /// Where the cluster ran.
     pub(super) coordinators: Vec<Address>,
     pub(super) store_uri: String,
-    /// See [`token_id`].
+    /// See [`store::signing::token_id`].
     pub(super) token_id: String,
     /// False: `objects` are only the archived records.
     pub(super) has_store: bool,

@@ -20,9 +20,10 @@ use serde::Serialize;
 use serde_json::json;
 use store::Store;
 use store::repository::{Head, Repository};
+use store::signing::token_id;
 use tokio::net::TcpStream;
 
-use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
+use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw};
 use super::moving;
 use crate::args::Global;
 use crate::certificates::make_private_folder;

@@ -11,10 +11,11 @@ use coordinator_core::kinds::team::places;
 use coordinator_core::moved::Base;
 use sagemaker::ApiOptions;
 use store::repository::{Head, Heads, Repository, Writer};
+use store::signing::token_id;
 use store::{Store, StoreKey};
 
 use super::copy::{Target, copy};
-use super::folder::{BUCKETS, MANIFEST, Manifest, RECORDS, Sum, open_raw, token_id};
+use super::folder::{BUCKETS, MANIFEST, Manifest, RECORDS, Sum, open_raw};
 use super::losses::Former;
 use super::{is_empty, open_place};
 use crate::commands::team;
