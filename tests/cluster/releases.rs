@@ -7,9 +7,11 @@ use std::process::Command;
 use redb::ReadableTable;
 use serde_json::Value;
 
+use crate::common::network::own_network;
 use crate::common::{
     ask, ask_json, eventually, repository, roles, run, scratch, start, status, up_with_slots,
 };
+use crate::sagemaker::python;
 
 const DATABASE: &str = "raft/n1/raft.redb";
 
@@ -183,44 +185,13 @@ fn the_folder_of_a4043d3_opens_with_its_archive_and_its_whole_lifecycle() {
     opens(folder);
 }
 
-/// The key that a4043d3 has given to the user `member` of the project `vision`.
-const KEY: &str =
-    "key-1a2bbe7054796.af50f3aac9f3012155e3bf10c1c3c4a107fce1cfbe84ba4cfdf40e593fdc9a61";
-
 #[test]
-fn the_key_and_the_programs_of_a4043d3_work_with_roles_and_after_a_renewal() {
-    let folder = &*scratch();
-    let dir = &unpack("a4043d3", folder);
-    let up = up_with_slots(dir, 4, &[]);
-    let command = |line: &str| crate::common::command(dir, &Vec::from_iter(line.split(' ')));
-    let does = |line: &str| run(command(line).current_dir(folder)).expect_code(0).stdout;
-    let as_member = |line: &str| run(command(line).env("COHORT_KEY", KEY));
-    // It would install Python packages.
-    does("stop adder");
-    does("user add ada --administrator");
-    does("roles on");
-    let works = |round: &str| {
-        assert!(as_member("whoami").expect_code(0).stdout.contains("member of vision"));
-        as_member("job @script").expect_code(6);
-        // Its program gets credentials of its own.
-        let mut own = command(&format!("run --name own-{round} -- sh -c"));
-        let own = run(own.arg("\"$COHORT_PROGRAM\" whoami").env("COHORT_KEY", KEY)).expect_code(0);
-        assert!(own.stdout.contains("vision"), "{own:?}");
-        assert!(does(&format!("rerun script --name again-{round} --follow")).contains("last line"));
-        // The saved one names the store where the archive was made.
-        does("pipeline run report/pipeline.toml --fresh");
-        let predict = || run(command("predict reader --input sample.json").current_dir(folder));
-        eventually("an answer", || (predict().code == 0).then_some(()));
-    };
-    works("upgraded");
-    does("token renew");
-    does("signing-key renew");
-    eventually("the worker", || (run(&mut command("token retire")).code == 0).then_some(()));
-    works("renewed");
-    assert!(does("signing-key list").contains("key key-1a2bbe7054796 of member"));
-    does("signing-key retire --force");
-    as_member("whoami").expect_code(6);
-    up.stop();
+fn a_team_of_a4043d3_keeps_its_keys_and_programs() {
+    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
+    let Some(_network) = own_network() else { return };
+    let mut check = Command::new(python);
+    check.arg(repository("tests/releases/team.py")).args(["check", env!("CARGO_BIN_EXE_cluster")]);
+    run(check.arg(repository("tests/releases/a4043d3-team.tar.gz"))).expect_code(0);
 }
 
 #[test]

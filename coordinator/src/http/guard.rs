@@ -93,7 +93,7 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
     let caller = match gate.identify(text) {
         Some(caller) => Ok(caller),
         None if Credential::parse(text).is_some() => {
-            Err("the key is damaged or belongs to another cluster")
+            Err("the key is damaged, retired or belongs to another cluster: use another one")
         }
         None => shown.map(|proof| Caller { proof, ..Caller::default() }),
     };
