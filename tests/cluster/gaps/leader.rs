@@ -6,7 +6,6 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use serde_json::Value;
 
 use crate::common::network::own_network;
-use crate::common::network::own_network;
 use crate::common::{ask, command, eventually, run, scratch, up};
 
 const REFUSAL: &str = "is not in a folder of project `a`";
@@ -25,7 +24,6 @@ steps.three.after = "two"
 #[test]
 fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     let Some(_network) = own_network() else { return };
-    let Some(_network) = own_network() else { return };
     let folder = &*scratch();
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("opened");
     let (dir, own, other) = (&folder.join("c"), &folder.join("a"), &folder.join("b"));
@@ -42,7 +40,7 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     does("user add ada --administrator").expect_code(0);
     does(&format!("project add a --folder {}", own.display())).expect_code(0);
     does(&format!("project add b --folder {}", other.display())).expect_code(0);
-    does("roles on").expect_code(0);
+    does("roles on --strict").expect_code(0);
     let start = |name: &str, text: &str| {
         let file = own.join(format!("{name}.toml"));
         let text = text.replace("OWN", own.to_str().expect("UTF-8"));
@@ -79,7 +77,13 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
         });
     };
 
+    let told = writes_to("away");
+    let of_b = Vec::from_iter(fs::read_dir(other).expect("listed").flatten().map(|it| it.path()));
+    assert_eq!(of_b.len(), 1, "the leader has written to another project: {of_b:?}");
+    assert!(told.contains(REFUSAL), "{told}");
+
     // Without strict roles, links work as they did.
+    does("roles on --strict=false").expect_code(0);
     let mounted = folder.join("mounted");
     fs::create_dir(&mounted).and_then(|()| symlink(&mounted, own.join("mounted"))).expect("linked");
     let told = writes_to("mounted");
@@ -93,11 +97,6 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     assert!(writes_to("cluster").contains(REFUSAL));
 
     does("roles on --strict").expect_code(0);
-    let told = writes_to("away");
-    let of_b = Vec::from_iter(fs::read_dir(other).expect("listed").flatten().map(|it| it.path()));
-    assert_eq!(of_b.len(), 1, "the leader has written to another project: {of_b:?}");
-    assert!(told.contains(REFUSAL), "{told}");
-
     let id = start("property", PROPERTY);
     let report = own.join(format!("out/{id}/one/report.json"));
     eventually("the output in its own folder", || report.exists().then_some(()));
