@@ -78,27 +78,26 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     let client =
         runtime.block_on(ClusterClient::connect(&coordinators, &config.tls, eve.1.clone()));
     let client = client.expect("connected");
-    let is_closed_to_eve = |(id, keys): &(SourceId, [String; 2]), owner: &Path| {
+    let open_to_eve = |(id, keys): &(SourceId, [String; 2]), owner: &Path| {
+        let mut open = Vec::new();
         for key in keys {
             assert_eq!(s3(owner, key, &[]), "200", "{key}");
             let status = s3(&eve.0, key, &[]);
-            assert!(is_refused(status.clone()), "another project gets {status} for {key}");
+            open.extend((!is_refused(status.clone())).then(|| format!("{status} for {key}")));
         }
         let spec = CommandSpec::new("copies".parse().expect("a name"), vec!["true".into()]);
         let spec = CommandSpec { source: Some(id.clone()), ..spec };
-        let refusal = runtime.block_on(client.submit(&spec)).map(drop).expect_err("refused");
-        assert!(refusal.to_string().contains("does not belong to project `b`"), "{refusal}");
+        match runtime.block_on(client.submit(&spec)) {
+            Ok(_) => open.push(format!("a run in the folder {}", id.digest)),
+            Err(why) => {
+                assert!(why.to_string().contains("does not belong to project `b`"), "{why}")
+            }
+        }
+        open
     };
 
     let of_ann = send(&ann.0, "of-ann");
-    is_closed_to_eve(&of_ann, &ann.0);
-    assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
-    // Whoever may read a run can repeat it in another project.
-    does(root, "rerun of-ann --name again");
-    let copy = record("command", "again")["spec"]["source"]["digest"].clone();
-    let own = api::spec::prefix::of_project("default");
-    assert!(copy.as_str().is_some_and(|it| it.starts_with(&own)), "it would go with `a`: {copy}");
-
+    let mut open = open_to_eve(&of_ann, &ann.0);
     let import = |at: &Path, name: &str| {
         let many = format!("s3://cohort/projects/{name}/models");
         let name = format!("many-{name}");
@@ -115,12 +114,20 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     assert!(is_refused(s3(&eve.0, &list, &[])));
     assert!(is_refused(s3(&eve.0, &format!("{}/new", of_a.key), &["-X", "PUT", "-d", "x"])));
     let copy = ModelFact { many: None, ..of_a };
-    let refusal = runtime.block_on(client.register("copy".parse().expect("a name"), "", copy));
-    assert!(
-        refusal.map(drop).expect_err("refused").to_string().contains("no model of project `b`")
-    );
+    match runtime.block_on(client.register("copy".parse().expect("a name"), "", copy)) {
+        Ok(_) => open.push(format!("a model with {list}")),
+        Err(why) => assert!(why.to_string().contains("no model of project `b`"), "{why}"),
+    }
+    assert!(open.is_empty(), "project `b` gets of project `a`: {open:#?}");
+
+    assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
+    // Whoever may read a run can repeat it in another project.
+    does(root, "rerun of-ann --name again");
+    let copy = record("command", "again")["spec"]["source"]["digest"].clone();
+    let own = api::spec::prefix::of_project("default");
+    assert!(copy.as_str().is_some_and(|it| it.starts_with(&own)), "it would go with `a`: {copy}");
 
     does(root, "roles on --strict");
-    is_closed_to_eve(&earlier, &dan.0);
+    assert_eq!(open_to_eve(&earlier, &dan.0), Vec::<String>::new());
     does(&dan.0, "rerun earlier --name later");
 }
