@@ -261,8 +261,9 @@ fn a_worker_that_is_not_root_serves_one_project_or_is_refused() {
     site.does("roles on --strict");
     let (config, log) = (site.config("w", ""), site.folder.join("log"));
     let logged = format!("exec \"$@\" 2> {}", log.display());
-    let refused =
-        Running::start(&mut site.line(&config, &["sh", "-c", &logged, "sh"], "worker --name w"));
+    // The project of the shell does not become that of the worker.
+    let around = ["env", "COHORT_PROJECT=vision", "sh", "-c", &logged, "sh"];
+    let refused = Running::start(&mut site.line(&config, &around, "worker --name w"));
     let file = site.folder.join("tls/token");
     let token = fs::read_to_string(&file).expect("readable");
     site.does(&format!("--project speech run -d --name waits -- cat {}", file.display()));

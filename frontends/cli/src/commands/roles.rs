@@ -85,7 +85,10 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
 pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     let mut config = required_config(global, "worker")?;
     args.prices.apply(&mut config.worker);
-    config.worker.project = global.project.clone().or(config.worker.project.take());
+    // COHORT_PROJECT is for the commands of whoever owns the shell, and must not bind a worker.
+    if std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project")) {
+        config.worker.project.clone_from(&global.project);
+    }
     config.validate()?;
     config.worker.labels.extend(args.label.iter().cloned());
     api::queue::check_labels(&config.worker.labels).map_err(CliError::usage)?;
