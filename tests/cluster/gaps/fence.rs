@@ -175,15 +175,15 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
     reaches("vision", all);
 
     site.does("roles on --strict");
-    let _server = site.begins("speech", [PYTHON, "-c", SERVER], "port 9000");
-    reaches("vision", "");
-    // This runs on the other worker, as a further rank would.
-    reaches("speech", " speech");
     for name in ["a", "b"] {
         let asks = format!("--project vision run --host-label cohort/worker={name} -- pwd");
         let told = site.does(&asks);
         assert!(told.contains(&format!("/{name}/runs/")), "{told}");
     }
+    let _server = site.begins("speech", [PYTHON, "-c", SERVER], "port 9000");
+    reaches("vision", "");
+    // This runs on the other worker, as a further rank would.
+    reaches("speech", " speech");
     workers.into_iter().for_each(Running::stop);
 }
 
@@ -233,16 +233,20 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
     site.runs("greedy", ["sh", "-c", "mkdir -p ~/.cache; echo mine | tee ~/work ~/.cache/work"])
         .expect_code(0);
     fills("$HOME/large");
+    // Otherwise it may be enough to delete its caches.
+    let large = Path::new(&seen).join("projects/greedy/home/large");
+    fs::write(large.join("more"), vec![0; 3 << 20]).expect("written");
     site.runs("modest", ["sh", "-ec", work]).expect_code(0);
 
     // Its home stays. The refusal says how to make it smaller, which also works on a full disk.
-    let refused = site.runs("greedy", ["sh", "-c", "true"]);
-    let advice = refused.stderr.split('`').find_map(|it| it.strip_prefix("cluster run "));
-    let advice = format!("--project greedy run {}", advice.expect(&refused.stderr));
-    assert!(refused.code != 0 && site.does(&advice).contains("home/large"), "{refused:?}");
+    let advice = eventually("the refusal", || {
+        let told = site.runs("greedy", ["sh", "-c", "true"]).stderr;
+        let words = told.split('`').find_map(|it| it.strip_prefix("cluster run "))?;
+        Some(format!("--project greedy run {words}"))
+    });
+    assert!(site.does(&advice).contains("home/large"));
     assert_ne!(site.ask(&advice.replace(" -- ", " --env LD_PRELOAD=own.so -- ")).code, 0);
-    let rest = format!("{seen}/projects/greedy/home/large/rest");
-    fs::write(rest, vec![0; 32 << 20]).expect_err("the disk is full");
+    fs::write(large.join("rest"), vec![0; 32 << 20]).expect_err("the disk is full");
     site.does(&format!("{}/large", advice.replace("du -ahd1", "rm -r")));
     site.runs("greedy", ["sh", "-c", "cat ~/work ~/.cache/work"]).expect_code(0);
 
