@@ -108,18 +108,24 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
         let fact: Value = record("model", &name)["spec"]["files"]["fact"].clone();
         serde_json::from_value::<ModelFact>(fact).expect("a model")
     };
-    let (of_a, of_b) = (import(&ann.0, "a"), import(&eve.0, "b"));
+    let of_a = import(&ann.0, "a");
     let list = format!("{}/files-import.json", of_a.key);
-    assert_eq!((&of_a.sha256, s3(&ann.0, &list, &[])), (&of_b.sha256, "200".to_owned()));
+    assert_eq!(s3(&ann.0, &list, &[]), "200");
     assert!(is_refused(s3(&eve.0, &list, &[])));
-    assert!(is_refused(s3(&eve.0, &format!("{}/new", of_a.key), &["-X", "PUT", "-d", "x"])));
-    let copy = ModelFact { many: None, ..of_a };
+    let status = s3(&eve.0, &format!("{}/new", of_a.key), &["-X", "PUT", "-d", "x"]);
+    open.extend(
+        (!is_refused(status.clone())).then(|| format!("{status} for a write to {}", of_a.key)),
+    );
+    let copy = ModelFact { many: None, ..of_a.clone() };
     match runtime.block_on(client.register("copy".parse().expect("a name"), "", copy)) {
         Ok(_) => open.push(format!("a model with {list}")),
         Err(why) => assert!(why.to_string().contains("no model of project `b`"), "{why}"),
     }
     assert!(open.is_empty(), "project `b` gets of project `a`: {open:#?}");
 
+    // Equal content opens nothing either.
+    assert_eq!(import(&eve.0, "b").sha256, of_a.sha256);
+    assert!(is_refused(s3(&eve.0, &list, &[])));
     assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
     // Whoever may read a run can repeat it in another project.
     does(root, "rerun of-ann --name again");
