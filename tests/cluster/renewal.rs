@@ -362,6 +362,7 @@ fn without_roles_the_variables_for_aws_hold_until_their_token_is_retired() {
     fs::remove_file(dir.join("token")).expect("removed");
     let cluster = up(dir, &[]);
     says(&does(dir, "signing-key renew", CONFLICT), "does not open the signing keys");
+    says(&ask(dir, &["doctor"]), "does not open the signing keys");
     does(dir, "signing-key retire --force", 0);
     says(&does(dir, "token list", 0), "current");
     cluster.stop();

@@ -80,4 +80,6 @@ pub(super) struct Team {
     pub(super) now_ms: u64,
     /// The states of the tokens and of the signing keys, by their numbers. Only administrators get them.
     pub(super) renewed: [Vec<State>; 2],
+    /// Why the leader cannot read them.
+    pub(super) keys_error: Option<String>,
 }

@@ -404,6 +404,11 @@ impl Report {
     }
 
     fn renewals(&mut self, team: &Team) {
+        if let Some(error) = &team.keys_error {
+            let (detail, advice) =
+                error.split_once(": ").unwrap_or((error, "see the leader's log"));
+            self.add(Check::Secrets, Failed, "", detail, advice);
+        }
         let [tokens, keys] = &team.renewed;
         for (subject, states) in [(Subject::Token, tokens), (Subject::SigningKey, keys)] {
             let (noun, command) = (subject.noun(), subject.command());

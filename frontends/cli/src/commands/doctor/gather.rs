@@ -122,20 +122,22 @@ async fn team(client: &ClusterClient) -> Result<Team, ClientError> {
     };
     let backups =
         schedules.into_iter().map(|it| (it.id, it.desired != Desired::Running, it.status));
-    let mut renewed = [Vec::new(), Vec::new()];
+    let (mut renewed, mut keys_error) = ([Vec::new(), Vec::new()], None);
     let subjects = [Subject::Token, Subject::SigningKey].into_iter().enumerate();
     for (index, subject) in subjects.filter(|_| rights.is_administrator) {
         let listed: Result<Answer, _> =
             client.execute(&Command::Renewal { subject, step: Step::List }).await;
         match listed {
             Ok(answer) => renewed[index] = answer.all.iter().map(|it| it.state).collect(),
-            // A leader of an earlier release does not know the command. One with a wrong token says so in the facts of its host.
-            Err(ClientError::Invalid(_) | ClientError::Conflict(_)) => {}
+            // A leader of an earlier release does not know the command.
+            Err(ClientError::Invalid(_)) => {}
+            Err(ClientError::Conflict(text)) => keys_error = Some(text),
             Err(error) => return Err(error),
         }
     }
     Ok(Team {
         renewed,
+        keys_error,
         backups: backups.collect(),
         now_ms: api::now_ms(),
         is_administrator: rights.is_administrator,

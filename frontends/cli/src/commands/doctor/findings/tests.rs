@@ -58,6 +58,7 @@ fn healthy() -> Facts {
         backups: Vec::new(),
         now_ms: 0,
         renewed: Default::default(),
+        keys_error: None,
         workers: vec![worker("a"), worker("b")],
     };
     Facts {
