@@ -483,10 +483,13 @@ def main():
     for entry in audited("changed"):
         if entry["number"] not in known:
             mistakes.append(f"a refused request has changed something: {entry}")
+    allowed = [(row, caller) for row, caller in allowed if "!" not in row.level]
+    # Before it has such names itself, and before the records of `vision` are deleted.
+    send_all([case for case in allowed if case[1] == "other"], 1)
     for row in rows:
         if "+" in row.level:
             check_creates_own(row)
-    send_all([(row, caller) for row, caller in allowed if "!" not in row.level], 1)
+    send_all([case for case in allowed if case[1] != "other"], 1)
     entries = done("audit --limit 100000")
     for entry in entries:
         if [entry.get(it) for it in ("user", "project", "outcome")] == [

@@ -149,7 +149,7 @@ def mlflow() -> None:
     root, ids = "/api/2.0/mlflow", []
     for user in (ann, eve):
         by_name = f"{root}/experiments/get-by-name?experiment_name=digits"
-        same(user.ask(by_name)[0], 404 if user is ann else 403)
+        same(user.ask(by_name)[0], 404)
         ids.append(user.got(f"{root}/experiments/create", {"name": "digits"})["experiment_id"])
         same(user.got(by_name)["experiment"]["experiment_id"], ids[-1])
         same(user.ask(f"{root}/experiments/create", {"name": "digits"})[0], 400)

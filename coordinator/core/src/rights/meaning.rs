@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use api::caller::{Front, Role};
 use api::ids::Name;
-use api::protocol::command::{Command, Expected};
+use api::protocol::command::{Apply, Command, Expected};
 use api::protocol::query::{Operator, Query};
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_WORKLOAD};
 use api::spec::Spec;
@@ -210,10 +210,7 @@ impl Rights {
                     }
                 }
             }
-            Command::Apply(apply)
-                if matches!(apply.expected, Expected::Revision(_))
-                    || (apply.kind == KIND_MODEL && apply.spec["edit"]["version"].is_string()) =>
-            {
+            Command::Apply(apply) if only_changes(apply) => {
                 let kinds = names::kin(&apply.kind);
                 if let Some(project) = self.to_change(records, &kinds, apply.name.as_str())? {
                     apply.name = names::claim(records, &project, &apply.kind, &apply.name);
@@ -329,6 +326,17 @@ impl Rights {
             }
         }
         Ok(None)
+    }
+}
+
+/// Whether a request cannot create its record.
+fn only_changes(apply: &Apply) -> bool {
+    let edit = &apply.spec["edit"];
+    match apply.kind.as_str() {
+        _ if matches!(apply.expected, Expected::Revision(_)) => true,
+        KIND_MODEL => edit["version"].is_string(),
+        KIND_ENDPOINT => matches!(edit.as_str(), Some("rollback" | "end-shadow")),
+        _ => false,
     }
 }
 
