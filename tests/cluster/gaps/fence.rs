@@ -178,7 +178,7 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
     for name in ["a", "b"] {
         let asks = format!("--project vision run --host-label cohort/worker={name} -- pwd");
         let told = site.does(&asks);
-        assert!(told.contains(&format!("/{name}/runs/")), "{told}");
+        assert!(told.contains(&format!("/worker-{name}/runs/")), "{told}");
     }
     let _server = site.begins("speech", [PYTHON, "-c", SERVER], "port 9000");
     reaches("vision", "");
@@ -234,7 +234,7 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
         .expect_code(0);
     fills("$HOME/large");
     // Otherwise it may be enough to delete its caches.
-    let large = Path::new(&seen).join("projects/greedy/home/large");
+    let large = Path::new(&seen).join("worker-w/projects/greedy/home/large");
     fs::write(large.join("more"), vec![0; 3 << 20]).expect("written");
     site.runs("modest", ["sh", "-ec", work]).expect_code(0);
 

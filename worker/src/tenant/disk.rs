@@ -209,6 +209,8 @@ impl Disks {
         }
         let mut all = count(&self.folders.root(), &space);
         let took = began.elapsed();
+        // If a project has deleted files meanwhile, no other must pay for a disk that is no longer full.
+        let space = self.space().ok().filter(|now| now.free > space.free).unwrap_or(space);
         let over = {
             let mut state = lock(&self.state);
             let found = excesses(&all, self.limit_on(&space), &space, self.folders.worker());
