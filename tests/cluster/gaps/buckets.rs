@@ -24,7 +24,7 @@ const GET: &str = r#"curl -sS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u 
 
 const PIPELINE: &str = r#"
 name = "p"
-steps.one.run = { command = "cp $CLUSTER_DATA_IN/* $CLUSTER_OUTPUT_DIR", data.in = "s3://vision/t.csv" }
+steps.one.run = { command = "cp $CLUSTER_DATA_IN $CLUSTER_OUTPUT_DIR", data.in = "s3://vision/t.csv" }
 steps.two.run = { command = "grep a,b,y $CLUSTER_DATA_IN/t.csv", data.in = "{steps.one.output}" }
 steps.score.transform = { model = "{steps.fit.model}", data = "{steps.one.output}/t.csv" }
 [steps.fit.job]
@@ -172,13 +172,15 @@ fn workers_and_tasks_work_with_keys_for_only_their_places() {
     let token = fs::read_to_string(folder.join("tls/token")).expect("the token");
     let record = r#"{"put": [{"id": 1, "at": 1700000000, "b": 3}]}"#;
     assert_eq!(asks("PUT /features/g/records", &token, record).0, 200);
-    does(&format!("--project vision deploy {job} --name fit --capture 100 --features g --async"));
-    for (request, more) in [("id,a\n1,3\n", ""), ("a,b\n1,3\n", " --async --wait")] {
+    let (features, queue) =
+        (("--capture 100 --features g", "id,a", ""), ("--async", "a,b", " --async --wait"));
+    for (name, (options, columns, more)) in [("looks", features), ("waits", queue)] {
+        does(&format!("--project vision deploy {job} --name {name} {options}"));
         let file = folder.join("request.csv");
-        fs::write(&file, request).expect("written");
-        does(&format!("--project vision predict fit --input {}{more}", file.display()));
+        fs::write(&file, format!("{columns}\n1,3\n")).expect("written");
+        does(&format!("--project vision predict {name} --input {}{more}", file.display()));
+        does(&format!("--project vision stop {name}"));
     }
-    does("--project vision stop fit");
     stored("c/files/projects/vision/capture/");
 
     let both = "a=s3://store/c/files/projects/default/t.csv --data b=s3://store/c/files/old/t.csv";

@@ -88,7 +88,10 @@ fn digests_property_files_outputs_and_triggers_stay_in_their_project() {
     fs::create_dir(&mounted).and_then(|()| symlink(&mounted, own.join("mounted"))).expect("linked");
     let told = writes_to("mounted");
     assert_eq!(fs::read_dir(&mounted).expect("listed").count(), 1, "{told}");
-    ended(&start("plain", &reads("OWN/mounted")));
+    fs::create_dir(own.join("sets")).expect("created");
+    symlink(&mounted, own.join("sets/all")).expect("linked");
+    let told = ended(&start("plain", &reads("OWN/sets")));
+    assert!(!told.contains(REFUSAL), "{told}");
     eventually("its result in the cache", || is_cached("plain").then_some(()));
     trigger("plain", "mounted").expect_code(0);
     fires("plain");
