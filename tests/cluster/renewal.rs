@@ -44,6 +44,14 @@ fn list_buckets(url: &str, id: &str, secret: &str) -> String {
     run(curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", &format!("{url}/")])).stdout
 }
 
+/// The settings for short-lived keys from this address.
+fn store_role(address: &str) -> String {
+    format!(
+        "[store.s3]\nendpoint = \"http://{address}\"\naccess_key_id = \"a\"\nsecret_access_key = \"b\"\n\
+         role = \"arn:aws:iam::123456789012:role/cohort\"\n"
+    )
+}
+
 /// Hosts that each have their own copy of the token.
 struct Hosts<'a> {
     folder: &'a Path,
@@ -369,6 +377,21 @@ fn without_roles_the_variables_for_aws_hold_until_their_token_is_retired() {
 }
 
 #[test]
+fn with_short_lived_keys_also_a_built_in_job_needs_its_signing_key() {
+    let folder = &*scratch();
+    // The store is a folder, so nothing calls this port.
+    let settings = store_role(&format!("127.0.0.1:{}", free_ports(1)[0]));
+    let (_cluster, dir) = crate::common::up_with_config(folder, &settings, 1);
+    let settings = ["name=long", "resources.ranks=1", "stop.max_steps=1000000"];
+    let mut long = submit(&small_job(folder, ""), &dir, &settings);
+    long.wait_for_step(1);
+    does(&dir, "signing-key renew", 0);
+    says(&does(&dir, "signing-key retire", CONFLICT), "needed by job long:");
+    does(&dir, "stop long", 0);
+    long.finish();
+}
+
+#[test]
 fn a_coordinator_that_has_missed_a_whole_renewal_does_not_run_with_the_retired_token() {
     let folder = &*scratch();
     let hosts = Hosts::new(folder, 3, "");
@@ -407,11 +430,7 @@ fn a_coordinator_without_a_leader_stops_accepting_keys_until_it_has_one_again() 
     let folder = &*scratch();
     let mut hosts = Hosts::new(folder, 3, "cut_off_after = \"3s\"\n");
     // The second coordinator is down when keys of the store are asked for, and so stands for a server that must not be called.
-    hosts.more = format!(
-        "[store.s3]\nendpoint = \"http://{}\"\naccess_key_id = \"a\"\nsecret_access_key = \"b\"\n\
-         role = \"arn:aws:iam::123456789012:role/cohort\"\n",
-        hosts.http[1]
-    );
+    hosts.more = store_role(&hosts.http[1]);
     let (root, mut coordinators) = hosts.start();
     does(&root, &format!("certs --output {} --workers w1", folder.join("tls").display()), 0);
     let key = new_key(&root);
