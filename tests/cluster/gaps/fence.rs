@@ -175,6 +175,7 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
     reaches("vision", all);
 
     site.does("roles on --strict");
+    reaches("vision", "");
     for name in ["a", "b"] {
         let asks = format!("--project vision run --host-label cohort/worker={name} -- pwd");
         let told = site.does(&asks);
