@@ -172,12 +172,13 @@ fn workers_and_tasks_work_with_keys_for_only_their_places() {
     let token = fs::read_to_string(folder.join("tls/token")).expect("the token");
     let record = r#"{"put": [{"id": 1, "at": 1700000000, "b": 3}]}"#;
     assert_eq!(asks("PUT /features/g/records", &token, record).0, 200);
-    let (features, queue) =
-        (("--capture 100 --features g", "id,a", ""), ("--async", "a,b", " --async --wait"));
-    for (name, (options, columns, more)) in [("looks", features), ("waits", queue)] {
+    for (name, options, row, more) in [
+        ("looks", "--capture 100 --features g", r#"{"id": 1, "a": 3}"#, ""),
+        ("waits", "--async", r#"{"a": 1, "b": 3}"#, " --async --wait"),
+    ] {
         does(&format!("--project vision deploy {job} --name {name} {options}"));
-        let file = folder.join("request.csv");
-        fs::write(&file, format!("{columns}\n1,3\n")).expect("written");
+        let file = folder.join("request.json");
+        fs::write(&file, row).expect("written");
         does(&format!("--project vision predict {name} --input {}{more}", file.display()));
         does(&format!("--project vision stop {name}"));
     }

@@ -120,7 +120,9 @@ pub(crate) fn confine(records: &Records, project: &str, kind: &str, task: &mut T
         task.input["is_shared"] = json!(true);
     }
     // Outputs were checked with their workload. The cache has parts of addresses, and asks when it has put them together.
+    // Without strict roles, a result that it keeps can name where links lead.
     if ![PUBLISH.work, LOOK_UP.work].contains(&task.work)
+        && (task.work != KEEP.work || team::is_strict(records))
         && let Err(why) = Scope::of(records, project).check_all(&task.addresses)
     {
         (task.work, task.input) = (REFUSE, json!(why));
