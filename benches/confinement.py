@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import pathlib
+import random
 import statistics
 import subprocess
 import sys
@@ -38,11 +39,11 @@ lanes = 2
 ranks = 2
 threads_per_rank = 1
 [stop]
-max_steps = 10
+max_steps = 6
 """
 # The same gradients with little computing, so that no rank waits long for the other.
-EXCHANGES = "--set batch.global=2 --set hyperparameters.sequence_length=4 --set stop.max_steps=40"
-WARM_UP_STEPS = 3
+EXCHANGES = "--set batch.global=2 --set hyperparameters.sequence_length=4 --set stop.max_steps=16"
+WARM_UP_STEPS = 1
 
 
 class Cluster:
@@ -71,7 +72,8 @@ class Cluster:
     def steps(self, part: str, settings: str) -> float:
         events = self.ask(f"submit gpt.toml --follow {settings}")
         steps = [it for it in events if it.get("event") == "step" and it["step"] > WARM_UP_STEPS]
-        return 1000 * float(statistics.median(it["time"][part] for it in steps))
+        # Confinement would slow every step. Other load slows only some.
+        return 1000 * float(min(it["time"][part] for it in steps))
 
     def all_reduce(self) -> float:
         return self.steps("communication_total", EXCHANGES)
@@ -107,9 +109,9 @@ def started(program: str, folder: pathlib.Path, roles: str) -> Iterator[Cluster]
 CASES: dict[str, tuple[str, str, int, Callable[[Cluster], float]]] = {
     "program": ("`cluster run true`", "off", 30, Cluster.program),
     "rank": ("start of a built-in rank", "off", 30, Cluster.rank),
-    "train": ("a step of training", "off", 12, lambda it: it.steps("total", "")),
-    "all-reduce": ("its all-reduce", "off", 12, Cluster.all_reduce),
-    "endpoint": ("1,000 requests", "on", 40, Cluster.requests),
+    "train": ("a step of training", "off", 16, lambda it: it.steps("total", "")),
+    "all-reduce": ("its all-reduce", "off", 16, Cluster.all_reduce),
+    "endpoint": ("1,000 requests", "on", 60, Cluster.requests),
     "key": ("the same", "off", 40, Cluster.requests),
 }
 
@@ -118,7 +120,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=pathlib.Path, help="the path of the program")
     parser.add_argument("--only", nargs="+", choices=list(CASES), default=list(CASES))
-    parser.add_argument("--rounds", type=int, help="[default: 12 to 40, by the case]")
+    parser.add_argument("--rounds", type=int, help="[default: 16 to 60, by the case]")
     given = parser.parse_args()
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -148,7 +150,9 @@ def main() -> None:
             free, confined = times[0][1:], times[1][1:]
             costs = [after - before for before, after in zip(free, confined, strict=True)]
             base, cost = statistics.median(free), statistics.median(costs)
-            error = statistics.pstdev(costs) / len(costs) ** 0.5
+            draw = random.Random(0).choices
+            medians = [statistics.median(draw(costs, k=len(costs))) for _ in range(1000)]
+            error = statistics.pstdev(medians)
             print(
                 f"| {title} | {other} | {base:.2f} | {statistics.median(confined):.2f} "
                 f"| {cost:+.2f} ({error:.2f}) | {100 * cost / base:+.1f} |",
