@@ -179,7 +179,11 @@ impl Repository {
         while let Some((number, head)) = all.next().await {
             match head {
                 Ok(head) => heads.readable.push(head),
-                Err(error) => drop(heads.damaged.insert(number, error)),
+                Err(error @ (StoreError::Corrupt { .. } | StoreError::TooLarge { .. })) => {
+                    heads.damaged.insert(number, error);
+                }
+                // An outage must not make an older backup the newest.
+                Err(error) => return Err(error),
             }
         }
         // It may have been deleted meanwhile.

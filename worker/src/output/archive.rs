@@ -191,6 +191,8 @@ struct Tails {
     recorder: Option<Recorder>,
     /// When the last complete upload of points began. Absent: the next one must not wait.
     uploaded: Option<Instant>,
+    /// When the store last refused its workload.
+    denied: Option<Instant>,
 }
 
 impl Tails {
@@ -280,7 +282,8 @@ impl Uploader {
             Upload { tail: Arc::new(std::sync::Mutex::new(tail)), unmerged: 0, merge: None }
         });
         let folder = log_folder(&self.logs, &task);
-        self.tails.insert(task, Tails { folder, lines, points, recorder, uploaded: None });
+        let tails = Tails { folder, lines, points, recorder, uploaded: None, denied: None };
+        self.tails.insert(task, tails);
     }
 
     /// Makes the next upload include the points of a workload, or of all. Returns whether some have waited for long.
@@ -303,6 +306,9 @@ impl Uploader {
         self.has_more = false;
         let (mut done, mut has_more) = (Vec::new(), false);
         for (task, tails) in &mut self.tails {
+            if tails.denied.is_some_and(|denied| denied.elapsed() < BACKOFF_MAX) {
+                continue;
+            }
             let has_ended = self.ended.contains(task);
             match upload_task(&self.stores.of(task), &self.merges, task, tails, has_ended).await {
                 Ok(true) => done.push(task.clone()),
@@ -313,8 +319,9 @@ impl Uploader {
                 }
                 // It must not hold up the output of other workloads.
                 Err(Failure::Denied(error)) if self.stores.are_separate() => {
-                    warn!(%task, error, "cannot upload the output of a task: it stays on disk");
-                    done.push(task.clone());
+                    if tails.denied.replace(Instant::now()).is_none() {
+                        warn!(%task, error, "cannot upload the output of a task: it waits on disk");
+                    }
                 }
                 Err(Failure::Store(error) | Failure::Denied(error)) => {
                     if !self.is_down {

@@ -213,7 +213,8 @@ impl Disks {
         let space = self.space().ok().filter(|now| now.free > space.free).unwrap_or(space);
         let over = {
             let mut state = lock(&self.state);
-            let found = excesses(&all, self.limit_on(&space), &space, self.folders.worker());
+            let (limit, worker) = (self.limit_on(&space), self.folders.worker());
+            let found = excesses(&all, limit, &space, worker, |it| state.refused.contains_key(it));
             for (project, excess) in found {
                 state.over.entry(project).or_insert(excess);
             }
@@ -327,12 +328,13 @@ fn reserve(space: &Space) -> u64 {
     RESERVE_MAX.min(space.size / 20)
 }
 
-/// The projects over `limit`. If there is none and the disk is nearly full, the largest, unless that is small.
+/// The projects over `limit`. If the disk is nearly full and none of them can give way, the next largest, unless that is small.
 fn excesses(
     all: &BTreeMap<PathBuf, Used>,
     limit: u64,
     space: &Space,
     worker: &Name,
+    is_refused: impl Fn(&Path) -> bool,
 ) -> Vec<(PathBuf, Excess)> {
     let totals = all.iter().map(|(project, used)| (project.clone(), used.total()));
     let over = totals.clone().filter(|(_, used)| *used > limit).map(|(project, _)| {
@@ -342,18 +344,21 @@ fn excesses(
         );
         (project, Excess { limit, why })
     });
-    let (over, reserve) = (Vec::from_iter(over), reserve(space));
-    match totals.max_by_key(|(_, used)| *used) {
-        Some((project, used)) if over.is_empty() && space.free < reserve && used > 4 * reserve => {
-            let why = format!(
-                "the disk of worker `{worker}` is nearly full, and its project has the most there, {}: write less, or give \
-                 the worker a larger disk",
-                bytes(used)
-            );
-            vec![(project, Excess { limit: used - reserve, why })]
-        }
-        _ => over,
+    let (mut over, reserve) = (Vec::from_iter(over), reserve(space));
+    let mut large = Vec::from_iter(totals.filter(|it| it.1 > 4 * reserve && it.1 <= limit));
+    large.sort_by_key(|(_, used)| *used);
+    while space.free < reserve
+        && over.iter().all(|(project, _)| is_refused(project))
+        && let Some((project, used)) = large.pop()
+    {
+        let why = format!(
+            "the disk of worker `{worker}` is nearly full, and its project has {} there: write less, or give the worker a \
+             larger disk",
+            bytes(used)
+        );
+        over.push((project, Excess { limit: used - reserve, why }));
     }
+    over
 }
 
 /// Says what a project has, and how its users can delete it.
@@ -420,15 +425,21 @@ mod tests {
 
     #[test]
     fn on_a_full_disk_only_a_large_project_gives_way() {
-        let over = |sizes: [u64; 2], free: u64| {
+        let after = |refused: &str, sizes: [u64; 2], free: u64| {
             let all = ["a", "b"].map(PathBuf::from).into_iter().zip(sizes.map(|it| used(it, &[])));
             let mut space = Space::default();
             (space.size, space.free) = (1_000, free);
-            let found = excesses(&all.collect(), 500, &space, &"w".parse().expect("a name"));
+            let worker = "w".parse().expect("a name");
+            let found =
+                excesses(&all.collect(), 500, &space, &worker, |it| it == Path::new(refused));
             Vec::from_iter(
                 found.iter().map(|(it, excess)| format!("{} {}", it.display(), excess.limit)),
             )
         };
+        // A project whose home is too large must not leave the disk to the next.
+        assert_eq!(after("a", [550, 440], 10), ["a 500", "b 390"]);
+        assert_eq!(after("b", [480, 490], 30), ["b 440", "a 430"]);
+        let over = |sizes, free| after("", sizes, free);
         assert_eq!(over([501, 400], 10), ["a 500"]);
         assert_eq!(over([480, 490], 30), ["b 440"]);
         assert!(over([400, 500], 100).is_empty() && over([10, 20], 0).is_empty());
