@@ -197,7 +197,11 @@ impl Repository {
     /// The numbers of its backups, the oldest first.
     async fn numbers(&self) -> Result<Vec<u64>, StoreError> {
         let listed = with_retries(|| self.store.list(HEADS)).await?;
-        Ok(listed.iter().filter_map(|it| it.key.rsplit('/').next()?.parse().ok()).collect())
+        // A stray `backups/9` must not count as a second backup 9.
+        let number = |key: &str| {
+            key.rsplit('/').next()?.parse().ok().filter(|number| head_key(*number) == key)
+        };
+        Ok(listed.iter().filter_map(|it| number(&it.key)).collect())
     }
 
     /// The head of one backup.

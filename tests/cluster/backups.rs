@@ -287,6 +287,7 @@ fn a_damaged_backup_blocks_no_other_and_keeps_its_pieces() {
     let other = line(&folder.join("other"), &restore).expect_code(0).last_json();
     assert_eq!((&other["number"], &other["skipped"]), (&json!(1), &json!([2])));
     assert_says(again(), 0, "delete `backups/0000000002`");
+    fs::write(folder.join("nightly/backups/3"), "a stray file").expect("written");
     again();
     assert_eq!(whole(&dir, &restore), [3, 4]);
     assert!(line(&dir, "doctor").stdout.contains("backup 2 cannot be read"));

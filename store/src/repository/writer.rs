@@ -123,7 +123,8 @@ impl Writer {
         let stored = repository.encrypt(&key, json!(head).to_string().as_bytes())?;
         let written = self.written.load(Ordering::Relaxed) + stored.len() as u64;
         let raced = || {
-            let text = "another backup was made in this place meanwhile: give each cluster its own";
+            let text = "this place has a newer backup, of another cluster or from before a restore: choose a new place with \
+                        `cluster backup-schedule set PLACE`";
             Err(StoreError::Settings(text.into()))
         };
         let newest = async || Ok::<_, StoreError>(repository.numbers().await?.pop());

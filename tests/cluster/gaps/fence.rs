@@ -243,7 +243,7 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_stops_no_other() {
     let advice = eventually("the refusal", || {
         let told = site.runs("greedy", ["sh", "-c", "true"]).stderr;
         let words = told.split('`').find_map(|it| it.strip_prefix("cluster run "))?;
-        Some(format!("--project greedy run {words}"))
+        Some(format!("run {words}"))
     });
     assert!(site.does(&advice).contains("home/large"));
     assert_ne!(site.ask(&advice.replace(" -- ", " --env LD_PRELOAD=own.so -- ")).code, 0);

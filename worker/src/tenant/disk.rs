@@ -367,9 +367,11 @@ fn refusal(project: &Path, used: &Used, why: &str, worker: &Name) -> String {
         0 => String::new(),
         rest => format!(". Its jobs have {} there, which deleting them frees", bytes(rest)),
     };
+    // The folder of a name that was used before has a suffix.
+    let name = project.file_prefix().unwrap_or_default().display();
     format!(
         "{why}{unsaved}. Its home has {}, and until it has less only `du`, `ls` and `rm` start there: in an empty folder, run \
-         `cluster run --host-label {WORKER_LABEL}={worker} -- du -ahd1 {}`, and then `rm -r PATH` in the same way",
+         `cluster run --project {name} --host-label {WORKER_LABEL}={worker} -- du -ahd1 {}`, and then `rm -r PATH` in the same way",
         bytes(used.own),
         project.join("home").display()
     )

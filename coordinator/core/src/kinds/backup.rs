@@ -139,7 +139,7 @@ impl BackupStatus {
         let (number, why) =
             self.kept.iter().find_map(|it| Some((it.number, it.damage.as_ref()?)))?;
         let advice = format!(
-            "repair it, or delete `backups/{number:010}` in its place; until then, no piece that it may need is deleted"
+            "repair it, or delete `backups/{number:010}` in its place, and run `cluster backup-schedule run`; until then, no piece that it may need is deleted"
         );
         Some((format!("backup {number} cannot be read: {why}"), advice))
     }

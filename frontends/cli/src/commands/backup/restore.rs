@@ -190,7 +190,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     document["has_token"] = json!(has_token);
     document["node"] = json!(node);
     let text = format!(
-        "restored backup {id} in `{}`; {start}\nusers and keys are as they were then: revoke again what was revoked since",
+        "restored backup {id} in `{}`; {start}\nusers, keys, the token and the signing keys are as they were then: revoke, renew and retire again what you have since",
         dir.display()
     );
     output::result(global, &document, &text);
@@ -267,9 +267,8 @@ async fn choose(
     // A check must not hide that the newest one has failed.
     let number = args.number.or(heads.newest().filter(|_| args.check));
     if let Some(error) = number.and_then(|it| heads.damaged.get(&it)) {
-        return Err(
-            CliError::from(error.clone()).with_hint("--list shows the backups that are whole")
-        );
+        return Err(CliError::from(error.clone())
+            .with_hint("--list shows the other backups, and --check --number N tests one"));
     }
     let is_meant = |it: &Head| number.map_or(it.missing.is_empty(), |number| it.number == number);
     let Some(head) = heads.readable.into_iter().rfind(is_meant) else {

@@ -143,7 +143,7 @@ fn warn_of_deletions(spec: &BackupSpec, all: &[Kept], coming: &[u64]) -> Vec<u64
     if let (Ok(times), Some(next), false) = (spec.times(), coming.last(), doomed.is_empty()) {
         let next = times.show(*next);
         eprintln!(
-            "warning: the next backup, at {next}, deletes these, unless you raise a --keep option before:"
+            "warning: nothing is deleted now, but the next backup, at {next}, deletes these, unless you raise a --keep option before:"
         );
         doomed
             .iter()
