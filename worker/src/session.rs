@@ -208,13 +208,13 @@ impl Session {
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE);
         let opened = timeout(WELCOME_TIMEOUT, self.open(address, &frames, outbound)).await;
         let late = || Ended::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
+        self.ledger.attached(matches!(opened, Ok(Ok(_))));
         let (channel, inbound, heartbeat) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(ended)) => return ended,
             Err(_) => return late(),
         };
         (*welcomed, self.was_welcome, self.away) = (true, true, None);
-        self.ledger.attached(true);
         let (folders, token) = (Arc::clone(&self.folders), self.options.hello.token.clone());
         let warm = Arc::clone(&self.warm);
         let freeing = free_deleted(folders, channel, token, move |command| warm.end(command));

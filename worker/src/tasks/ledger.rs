@@ -119,6 +119,8 @@ struct Inner {
     /// Why this host must pass a check before it gets tasks.
     unhealthy: Option<String>,
     attached: bool,
+    /// Its hello waits for an answer. A leader may list it already.
+    is_greeting: bool,
     /// See [`Ledger::leader_is_current`].
     leader_is_current: bool,
 }
@@ -518,12 +520,14 @@ impl Ledger {
     /// Whether a leader is connected that has not acknowledged yet that this worker is leaving.
     pub(crate) fn leave_is_unknown(&self) -> bool {
         let inner = self.lock();
-        inner.attached && matches!(inner.told, Told::Unsaid | Told::Said(_))
+        (inner.attached || inner.is_greeting) && matches!(inner.told, Told::Unsaid | Told::Said(_))
     }
 
     /// Sets whether this worker is connected to a leader.
     pub(crate) fn attached(&self, is_attached: bool) {
-        self.lock().attached = is_attached;
+        let mut inner = self.lock();
+        (inner.attached, inner.is_greeting) = (is_attached, false);
+        drop(inner);
         self.changed();
     }
 
@@ -531,6 +535,7 @@ impl Ledger {
     /// the sequence number of the hello, and the inventory.
     pub(crate) fn begin_session(&self) -> (u64, Vec<TaskView>) {
         let mut inner = self.lock();
+        inner.is_greeting = true;
         inner.facts.iter_mut().for_each(|fact| fact.sent = None);
         inner.samples.iter_mut().for_each(|queued| queued.sent = None);
         (inner.facts_sent, inner.samples_sent, inner.sequence) = (0, 0, 1);

@@ -76,6 +76,8 @@ fn a_leave_is_said_first_in_each_session_and_waited_for_while_a_leader_is_there(
     ledger.begin_session();
     ledger.started(&task(0), 7);
     ledger.leave(leaving());
+    assert!(ledger.leave_is_unknown(), "a leader may have its hello");
+    ledger.attached(false);
     assert!(ledger.has_unsent() && !ledger.leave_is_unknown(), "nobody is there to know");
     ledger.attached(true);
     assert!(ledger.leave_is_unknown());
