@@ -75,6 +75,13 @@ pub struct ClusterSection {
     pub offline: bool,
 }
 
+/// The folder beside a token's file that keeps the former tokens. Backups need them.
+pub fn former_tokens(token_file: &Path) -> PathBuf {
+    let mut folder = token_file.as_os_str().to_owned();
+    folder.push(".former");
+    folder.into()
+}
+
 impl Default for ClusterSection {
     fn default() -> Self {
         Self {
@@ -179,6 +186,11 @@ impl ClusterConfig {
                 "worker.project_disk = \"{disk}\": expected at least 1MiB; without this line, it is half of the disk"
             ));
         }
+        if let Some(size) = worker.project_shm.filter(|size| size.0 < 1 << 20) {
+            return fail(format!(
+                "worker.project_shm = \"{size}\": expected at least 1MiB; without this line, it is a quarter of the memory"
+            ));
+        }
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
         if let Some(mistake) =
             mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())
@@ -232,10 +244,16 @@ impl ClusterConfig {
         let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
         let all = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
         let all = all.into_iter().chain(&authority).chain(&of_google);
-        let all = all.chain([&store.gcs.credentials_file]);
+        let former = former_tokens(&cluster.token_file);
+        let all = all.chain([&store.gcs.credentials_file, &former]);
         // An empty path is an error.
         let all = all.filter_map(|path| std::path::absolute(path).ok());
         all.filter(|path| path.parent().is_some()).collect()
+    }
+
+    /// The settings of the store, with [`Self::store_uri`].
+    pub fn store_section(&self) -> StoreSection {
+        StoreSection { uri: self.store_uri(), ..self.store.clone() }
     }
 
     /// The URI of the store, or its default.

@@ -33,7 +33,10 @@ use crate::leader::term::TermOptions;
 use crate::logs::log_stream::LogSources;
 use crate::prometheus::Numbers;
 use crate::queues::Queues;
-use crate::raft_node::{FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus};
+use crate::raft_node::{
+    FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus, StartError,
+    is_token_retired,
+};
 use crate::rpc::forward::Forwarder;
 use crate::rpc::peers::{Peers, no_majority};
 use crate::rpc::server::{Services, refuse_all};
@@ -101,6 +104,10 @@ impl Coordinator {
         let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
+        // Before any port is open. Coordinators that were given theirs start together, and would wait for each other.
+        if listener.is_none() && is_token_retired(&config, &keys.token()).await {
+            return Err(CoordinatorError::RetiredToken);
+        }
         // Both ports stay open while the disk is full.
         let (listener, address) = bind(&config, listener)?;
         let listener = || {
@@ -204,9 +211,10 @@ impl Coordinator {
         records: coordinator_core::Records,
         term: u64,
         origin: &coordinator_core::restored::Restored,
+        token_id: &str,
     ) -> Result<(), CoordinatorError> {
         let options = raft_options(config, &SigningKeys::of_token(Secret::new("unused")))?;
-        crate::raft_node::restore(&options, records, term, origin).map_err(|error| {
+        crate::raft_node::restore(&options, records, term, origin, token_id).map_err(|error| {
             CoordinatorError::Raft { dir: options.dir, source: Box::new(error.into()) }
         })
     }
@@ -273,7 +281,7 @@ impl Coordinator {
         let mut leader_loop = LeaderLoop {
             options,
             queues: queues.clone(),
-            store: api::config::StoreSection { uri: config.store_uri(), ..config.store.clone() },
+            store: config.store_section(),
             features,
             leaderships: leaderships_sender,
         };
@@ -294,9 +302,7 @@ impl Coordinator {
                     fronts,
                     metrics: gateway::Collector::default(),
                 };
-                let store =
-                    api::config::StoreSection { uri: config.store_uri(), ..config.store.clone() };
-                HttpFront::open(front, raft.clone(), &queues, store)
+                HttpFront::open(front, raft.clone(), &queues, config.store_section())
             }
         };
         let numbers =
@@ -326,6 +332,7 @@ impl Coordinator {
             cluster_id: config.cluster.id.clone(),
             token: TokenCheck::new(keys),
             index,
+            gc: gc.clone(),
             validate,
             leaderships: leaderships.clone(),
             peers,
@@ -535,8 +542,10 @@ fn start_raft(
 ) -> Result<(RaftHandle, RaftService), CoordinatorError> {
     let options = raft_options(config, keys)?;
     let dir = options.dir.clone();
-    RaftNode::start(options)
-        .map_err(|error| CoordinatorError::Raft { dir, source: Box::new(error) })
+    RaftNode::start(options).map_err(|error| match error {
+        StartError::RetiredToken => CoordinatorError::RetiredToken,
+        error => CoordinatorError::Raft { dir, source: Box::new(error) },
+    })
 }
 
 fn raft_options(

@@ -14,8 +14,8 @@ use crate::common::roles::{
     make_certificates, start_coordinator, start_worker, start_worker_with, write_config,
 };
 use crate::common::{
-    Finished, Running, ask, ask_json, command, eventually, free_ports, run, scratch,
-    up_with_config, wait_for_workers,
+    Running, ask, ask_json, command, does, eventually, free_ports, run, scratch, up_with_config,
+    wait_for_leader, wait_for_workers,
 };
 
 /// A request for one object, with the keys in the variables.
@@ -32,10 +32,6 @@ echo has-written
 until "$COHORT_PROGRAM" job go >/dev/null 2>&1; do sleep 0.2; done
 s3 >"$CLUSTER_OUTPUT_DIR/note"
 "#;
-
-fn does(at: &Path, line: &str) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 /// Returns the key of a member of `vision`.
 fn turn_roles_on(at: &Path) -> String {
@@ -124,7 +120,7 @@ fn without_roles_a_job_of_sagemaker_outlives_the_coordinator_that_its_caller_has
     });
     eventually("the job", || ask(root, &["logs", "reads"]).stdout.contains("waits").then_some(()));
     running[leader].kill();
-    eventually("a new leader", || (ask(root, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(root);
     fs::write(folder.join("go"), "").expect("written");
     does(root, "follow reads");
     assert!(does(root, "logs reads").stdout.contains("kept"));
@@ -160,7 +156,7 @@ fn a_login_and_a_running_job_outlive_the_leader() {
     });
 
     running[leader].kill();
-    eventually("a new leader", || (ask(&ann, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(&ann);
     run_script(&ann, &code, "go", "true", &[]);
     does(&ann, "follow waits");
     let out = folder.join("out");

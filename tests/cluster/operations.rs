@@ -11,13 +11,9 @@ use serde_json::{Value, json};
 
 use crate::common::roles::{make_certificates, start_coordinator, start_worker, write_config};
 use crate::common::{
-    Running, ask, ask_json, command, eventually, free_ports, repository, run, scratch, start, up,
-    wait_for_workers,
+    Running, ask, ask_json, command, eventually, free_ports, json_lines, repository, run, scratch,
+    start, up, wait_for_workers,
 };
-
-fn lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
-}
 
 fn read(path: &str) -> String {
     fs::read_to_string(repository(path)).expect("readable")
@@ -44,7 +40,7 @@ fn lost_workers_stay_listed_also_if_the_leader_is_lost_with_them() {
     let wait_for = |states: &[&str]| {
         eventually(&format!("the states {states:?}"), || {
             let listed = ask_json(config, &["workers", "--all"]);
-            let all = if listed.code == 0 { lines(&listed.stdout) } else { Vec::new() };
+            let all = if listed.code == 0 { json_lines(&listed.stdout) } else { Vec::new() };
             all.iter()
                 .map(|it| it["state"].as_str().unwrap_or_default())
                 .eq(states.iter().copied())
@@ -84,7 +80,7 @@ fn the_workers_of_a_stopped_cluster_are_not_lost() {
     let dir = &folder.join("cluster");
     up(dir, &["--workers", "3"]).stop();
     let _up = up(dir, &[]);
-    let all = lines(&ask_json(dir, &["workers", "--all"]).expect_code(0).stdout);
+    let all = json_lines(&ask_json(dir, &["workers", "--all"]).expect_code(0).stdout);
     assert_eq!([&all[1]["state"], &all[2]["state"]], ["left", "left"]);
 }
 
@@ -99,7 +95,7 @@ fn a_file_makes_users_projects_and_quotas() {
         run(apply.args(flags).envs(key.map(|key| ("COHORT_KEY", key))))
     };
     let apply =
-        |text: &str, flags: &[&str]| lines(&apply_as(None, text, flags).expect_code(0).stdout);
+        |text: &str, flags: &[&str]| json_lines(&apply_as(None, text, flags).expect_code(0).stdout);
     let export = || ask(dir, &["team", "export"]).expect_code(0).stdout;
     let (example, empty) = (read("examples/team/team.toml"), export());
     let planned = apply(&example, &["--dry-run"]);
@@ -122,6 +118,12 @@ fn a_file_makes_users_projects_and_quotas() {
     for (key, mistake, code, expected) in [
         (None, "[users.bob]\nadmin = true", 2, "admin"),
         (None, "[users.bob]\nroles = { visoin = 'member' }", 2, "no project \\\"visoin\\\""),
+        (
+            None,
+            "[users.bob]\nroles = { vision = 'owner' }",
+            2,
+            "expected viewer, member or approver",
+        ),
         (None, "[projects.z]\nfolders = ['data']", 2, "expected an absolute path"),
         (None, "[projects.y]\nbuckets = ['b']\n[projects.z]\nbuckets = ['b']", 2, "listed twice"),
         (Some(&*ada), "[users.ada]", 2, "no longer be an administrator"),
@@ -155,10 +157,12 @@ fn the_audit_log_is_followed_without_gaps_across_restarts() {
     let config = &coordinator(folder, 1, &ports, 0);
     let mut leader = start_coordinator(config);
     let add = |name: &str| drop(ask(config, &["project", "add", name]).expect_code(0));
-    let cursor = folder.join("cursor");
+    let cursor = folder.join("audit.one");
+    // Otherwise two cursors would share one temporary file.
+    fs::create_dir(folder.join("audit.partial")).expect("created");
     let with_cursor = ["audit", "--cursor", cursor.to_str().expect("UTF-8")];
     let numbers =
-        |text: &str| Vec::from_iter(lines(text).iter().filter_map(|it| it["number"].as_u64()));
+        |text: &str| Vec::from_iter(json_lines(text).iter().filter_map(|it| it["number"].as_u64()));
     let new = || numbers(&ask_json(config, &with_cursor).expect_code(0).stdout);
     wait_for_workers(config, 0);
     add("a");
@@ -363,6 +367,15 @@ fn prometheus_raises_the_alerts_and_answers_the_dashboard() {
     assert_eq!((&lost["labels"]["worker"], &lost["state"]), (&json!("w1"), &json!("firing")));
     assert!(lost["annotations"]["description"].to_string().contains("last seen at 20"), "{lost}");
     assert_eq!(later.iter().filter_map(|query| has_data(query)).count(), 1, "there is no backup");
+
+    // Its place has other files.
+    let (place, key) = (folder.display().to_string(), folder.join("backup.key"));
+    fs::write(&key, "a".repeat(64)).expect("written");
+    ask(config, &["backup-schedule", "set", &place, "--key-file", &key.to_string_lossy()])
+        .expect_code(5);
+    assert_eq!(alert("CohortBackupFailed")["labels"]["schedule"], "nightly");
+    ask(config, &["stop", "nightly", "--kind", "backup-schedule"]).expect_code(0);
+    assert_eq!(alert("CohortBackupStopped")["labels"]["schedule"], "nightly");
 
     let leader = eventually("the leader", || {
         get("query?query=cohort_raft_leader")?["result"][0]["value"][1]

@@ -9,16 +9,12 @@ use serde_json::Value;
 
 use crate::common::moto::{self, Moto};
 use crate::common::{
-    Finished, ask, ask_json, eventually, free_ports, repository, roles, scratch, status,
+    Finished, ask, ask_json, does, eventually, free_ports, repository, roles, scratch, status,
     up_with_config, up_with_slots, wait_for_workers,
 };
 use crate::teams::login;
 
 const PLAIN: &str = include_str!("staged/plain.py");
-
-fn does(at: &Path, line: &str) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 /// Starts a command named `it`.
 fn detach(at: &Path, options: &str, program: &[&str]) {
@@ -89,7 +85,7 @@ fn shards_of_two_workers_meet_in_an_encrypted_bucket_with_roles_on() {
     does(&dir, "stop it");
     reaches(&dir, "stopped");
     recorded(&ann, &[1, 3]);
-    ask_json(&eve, &["checkpoints", "@it"]).expect_code(6);
+    ask_json(&eve, &["checkpoints", "it"]).expect_code(6);
     let verified = does(&dir, "checkpoint verify it").stdout;
     assert_eq!(verified.matches("ok (2 shards, 1 tensor").count(), 2, "{verified}");
     let differences = does(&dir, "checkpoint diff it").stdout;

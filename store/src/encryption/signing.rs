@@ -50,14 +50,27 @@ fn accepted(versions: &[Version]) -> Vec<Secret> {
     versions.iter().rev().filter(|it| !it.is_retired).map(|it| it.secret.clone()).collect()
 }
 
+/// Tells tokens apart without revealing them. Backups have it, so it must not change.
+pub fn token_id(token: &Secret) -> String {
+    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
+}
+
 impl Ring {
+    /// The stored form for a restored cluster that has renewed nothing. It only says which token is the right one.
+    pub fn of_first_token(id: &str) -> Vec<u8> {
+        serde_json::json!({ "token_id": id }).to_string().into_bytes()
+    }
+
     /// Its stored form, which each accepted token opens. `None`: it is too long, or the system provides no random bytes.
     pub fn seal(&self) -> Option<Vec<u8>> {
         let plain = Secret::new(serde_json::to_string(self).ok()?);
         // Not with the token itself: the leader opens whatever that has encrypted for a command.
         let seal = |token: &Secret| seal_secret(&derive_secret(token, RING), RING, &plain);
         let sealed: Vec<String> = accepted(&self.tokens).iter().map(seal).collect::<Option<_>>()?;
-        serde_json::to_vec(&serde_json::json!({ "sealed": sealed })).ok()
+        // A coordinator that has only one of these cannot open the ring, but must not accept its token.
+        let retired = self.tokens.iter().filter(|it| it.is_retired);
+        let retired = Vec::from_iter(retired.map(|it| token_id(&it.secret)));
+        serde_json::to_vec(&serde_json::json!({ "sealed": sealed, "retired": retired })).ok()
     }
 
     fn open(stored: &[u8], token: &Secret) -> Option<Self> {
@@ -84,8 +97,18 @@ impl SigningKeys {
 
     /// Takes over what [`Ring::seal`] has stored. False: no token that is known here opens it.
     pub fn load(&self, stored: &[u8]) -> bool {
+        if stored == Ring::of_first_token(&token_id(&self.token())) {
+            return true;
+        }
         let ring = self.tokens().iter().find_map(|token| Ring::open(stored, token));
         ring.map(|ring| self.0.send_replace(ring)).is_some()
+    }
+
+    /// Whether what [`Ring::seal`] has stored retires every token that is accepted here.
+    pub fn are_retired_by(&self, stored: &[u8]) -> bool {
+        let stored: serde_json::Value = serde_json::from_slice(stored).unwrap_or_default();
+        let Some(ids) = stored["retired"].as_array() else { return false };
+        self.tokens().iter().all(|token| ids.contains(&token_id(token).into()))
     }
 
     /// Follows all of them.
@@ -111,9 +134,18 @@ impl SigningKeys {
 
     /// Whether this is an accepted token. The time does not depend on where it differs.
     pub fn is_token(&self, shown: &[u8]) -> bool {
+        self.has_token(shown, false)
+    }
+
+    /// Whether this is a token that was retired.
+    pub fn is_retired_token(&self, shown: &[u8]) -> bool {
+        self.has_token(shown, true)
+    }
+
+    fn has_token(&self, shown: &[u8], is_retired: bool) -> bool {
         let shown = blake3::hash(shown);
         let is_it = |it: &Version| blake3::hash(it.secret.reveal().as_bytes()) == shown;
-        self.0.borrow().tokens.iter().any(|it| !it.is_retired && is_it(it))
+        self.0.borrow().tokens.iter().any(|it| it.is_retired == is_retired && is_it(it))
     }
 
     /// The key that signs and encrypts now.
@@ -158,11 +190,11 @@ impl SigningKeys {
         Credential::of(&ring.keys.get(number).filter(|it| !it.is_retired)?.secret, id)
     }
 
-    /// The credential of a process that starts now.
-    pub fn credential_of_task(&self, task: &TaskId) -> Credential {
+    /// The credential of a process that starts now. `worker`: see [`api::caller::Caller::worker`].
+    pub(super) fn credential_of_task(&self, task: &TaskId, worker: &str) -> Credential {
         let ring = self.0.borrow();
         let number = number_in_use(&ring.keys);
-        Credential::of_task_with(&ring.keys[number].secret, number, task)
+        Credential::of_task(&ring.keys[number].secret, number, task, worker)
     }
 
     /// The credential in a text, if its secret is right.
@@ -198,9 +230,9 @@ mod tests {
         let keys = SigningKeys::of_token(Secret::new("first"));
         let workload = "train-7".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
-        let both = |id| [keys.credential(id).expect("a key"), keys.credential_of_task(&task)];
+        let both = |id| [keys.credential(id).expect("a key"), keys.credential_of_task(&task, "")];
         let former = both("key-18fffffffff7");
-        assert_eq!(former[1], Credential::of_task(&keys.token(), &task));
+        assert_eq!(former[1], Credential::of(&keys.token(), "job_train-7_2_1").expect("an id"));
         let sealed = seal_secret(&keys.current(), "A", &Secret::new("value")).expect("sealed");
         change(&keys, |ring| ring.keys.push(version("second", RENEWED_MS)));
         let new = both("key-190000000007");
@@ -225,6 +257,9 @@ mod tests {
         assert!(of("first").load(&stored) && of("second").load(&stored));
         let stored = change(&keys, |ring| ring.tokens[0].is_retired = true);
         assert!(!keys.is_token(b"first") && !of("first").load(&stored));
+        assert!(keys.is_retired_token(b"first") && !keys.is_retired_token(b"second"));
+        let retired = ["first", "second", "other"].map(|it| of(it).are_retired_by(&stored));
+        assert_eq!(retired, [true, false, false]);
         let restarted = of("second");
         assert!(restarted.load(&stored));
         assert_eq!([restarted.token(), restarted.current()], ["second", "first"].map(Secret::new));

@@ -9,6 +9,7 @@ pub mod moto;
 pub mod network;
 pub mod roles;
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::linux::net::SocketAddrExt;
@@ -25,9 +26,14 @@ use serde_json::Value;
 /// Time limit for everything that a test waits for. Machines can be slow.
 pub const GUARD: Duration = Duration::from_secs(300);
 
+/// The path of the binary `cluster`, or of the program that `COHORT_TEST_PROGRAM` puts in its place.
+pub fn program_under_test() -> PathBuf {
+    std::env::var_os("COHORT_TEST_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_cluster").into()).into()
+}
+
 /// The binary `cluster`.
 pub fn cluster() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_cluster"));
+    let mut command = Command::new(program_under_test());
     command.current_dir(repository(""));
     command.env_remove("COHORT_DIR").env_remove("COHORT_CONFIG").env_remove("COHORT_LOG");
     // Jobs that install packages need an index, and offline it must be named.
@@ -93,6 +99,17 @@ impl Finished {
     }
 }
 
+/// Fails unless one of its outputs has this text.
+pub fn says(finished: &Finished, text: &str) {
+    let is_said = finished.stderr.contains(text) || finished.stdout.contains(text);
+    assert!(is_said, "{text}: {finished:?}");
+}
+
+/// The document in each line.
+pub fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
 /// Runs a command to its end.
 pub fn run(command: &mut Command) -> Finished {
     Running::start(command).finish()
@@ -118,6 +135,16 @@ pub fn ask(at: &Path, args: &[&str]) -> Finished {
     run(&mut command(at, args))
 }
 
+/// [`ask`] with the words of a line.
+pub fn ask_line(at: &Path, line: &str) -> Finished {
+    ask(at, &Vec::from_iter(line.split(' ')))
+}
+
+/// The same for one that must succeed.
+pub fn does(at: &Path, line: &str) -> Finished {
+    ask_line(at, line).expect_code(0)
+}
+
 /// Runs a [`command`] with --json to its end.
 pub fn ask_json(at: &Path, args: &[&str]) -> Finished {
     ask(at, &[&["--json"], args].concat())
@@ -131,6 +158,11 @@ pub fn start(at: &Path, args: &[&str]) -> Running {
 /// The status of a job.
 pub fn status(at: &Path, job: &str) -> Value {
     ask_json(at, &["job", job]).expect_code(0).last_json()["status"].clone()
+}
+
+/// Waits until the cluster has a leader.
+pub fn wait_for_leader(at: &Path) {
+    eventually("a leader", || (ask(at, &["jobs"]).code == 0).then_some(()));
 }
 
 /// Waits until the cluster has so many workers.
@@ -387,6 +419,36 @@ pub fn try_http(
     let status = status.ok_or(std::io::ErrorKind::UnexpectedEof)?;
     let body = answer.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned());
     Ok((status, body))
+}
+
+/// The files below a folder, sorted. No link is followed.
+pub fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let mut all = Vec::new();
+    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        match entry.file_type() {
+            Ok(kind) if kind.is_dir() => all.extend(files_below(&entry.path())),
+            Ok(kind) if kind.is_file() => all.push(entry.path()),
+            _ => {}
+        }
+    }
+    all.sort();
+    all
+}
+
+/// The same with their content.
+pub fn contents_below(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let read = |path: PathBuf| std::fs::read(&path).ok().map(|content| (path, content));
+    files_below(folder).into_iter().filter_map(read).collect()
+}
+
+/// Fails if a file below a folder has this text.
+pub fn assert_nowhere(folder: &Path, text: &str) {
+    let pattern = regex::bytes::Regex::new(&regex::escape(text)).expect("plain");
+    let all = contents_below(folder);
+    assert!(!all.is_empty(), "{} has no files", folder.display());
+    for (path, content) in all {
+        assert!(!pattern.is_match(&content), "`{text}` is in {}", path.display());
+    }
 }
 
 /// Changes one byte in the middle of a file.

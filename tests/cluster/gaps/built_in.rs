@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use crate::common::moto::{Moto, put};
 use crate::common::network::own_network;
 use crate::common::{
-    Finished, Running, ask, command, eventually, run, scratch, small_job, start,
+    GUARD, Running, ask, command, does, eventually, run, scratch, small_job, start,
     undisturbed_digest, up_with_config, up_with_slots,
 };
 
@@ -25,10 +25,6 @@ def transform_fn(model, body, content_type, accept):
     sees = any(b"replica" in open(f"/proc/{it}/cmdline", "rb").read().split(b"\0") for it in own)
     return f"user {model}, sees its replica: {sees}", "text/plain"
 "#;
-
-fn does(dir: &Path, line: &str) -> Finished {
-    ask(dir, &Vec::from_iter(line.split(' '))).expect_code(0)
-}
 
 /// Gives a cluster strict roles, and the projects `a` and `b`, each with a folder and a bucket.
 fn add_projects(folder: &Path, dir: &Path) {
@@ -77,7 +73,8 @@ fn a_built_in_job_has_only_the_rights_of_its_project() {
 
     fs::set_permissions(&text, Permissions::from_mode(0o600)).expect("closed");
     let refused = ask(&dir, &[&submit[..], &["--set", "name=closed"]].concat());
-    assert!(refused.code != 0 && refused.stderr.contains("Permission denied"), "{refused:?}");
+    assert_ne!(refused.code, 0, "it has trained on a file that only root may read: {refused:?}");
+    assert!(refused.stderr.contains("Permission denied"), "{refused:?}");
     fs::set_permissions(&text, Permissions::from_mode(0o644)).expect("opened");
 
     let theirs = dir.join("store/buckets/of-b/object");
@@ -134,7 +131,8 @@ fn model_servers_and_transforms_run_as_their_project() {
     does("deploy line --async --capture 100");
     let (_, replica) = cluster.ranks()[0];
     let user = user_of(replica);
-    assert!(user != 0 && !sees(replica, &folder.join("store.key")));
+    let sees_key = sees(replica, &folder.join("store.key"));
+    assert!(user != 0 && !sees_key, "the replica has user {user}; it sees the key: {sees_key}");
     let answer = does("predict line --input rows.csv --async --wait");
     assert!(answer.contains(|it: char| it.is_ascii_digit()), "{answer}");
     does("stop line --endpoint");
@@ -145,6 +143,12 @@ fn model_servers_and_transforms_run_as_their_project() {
     let scores = own.join("new/scores/rows.csv.out");
     assert_eq!(fs::read_to_string(&scores).expect("written").lines().count(), 3);
     assert_eq!(fs::metadata(&scores).expect("written").uid(), user);
+    // A folder of the host keeps its owner, also if it is empty.
+    fs::create_dir(own.join("empty")).expect("created");
+    let line = "--project a transform line --data rows.csv --output empty";
+    let refused = run(command(&dir, &Vec::from_iter(line.split(' '))).current_dir(&own));
+    assert_eq!(fs::metadata(own.join("empty")).expect("it stays").uid(), 0);
+    assert!(refused.code != 0 && refused.stderr.contains("name a new folder"), "{refused:?}");
     does("transform line --data rows.csv --output s3://of-a/scores");
     let sealed = fs::read(store.join("buckets/of-a/scores/rows.csv.out")).expect("written");
     assert!(sealed.starts_with(b"COHORT"), "it is encrypted");
@@ -175,12 +179,17 @@ fn a_job_has_its_own_processes_and_temporary_folders() {
         let log = ask(&dir, &["logs", "other"]).stdout;
         log.split_once("it is ")?.1.split_once('.')?.0.parse::<u32>().ok()
     });
-    assert!(files.split(' ').all(|file| !Path::new(file).exists()), "the host has none of them");
-    let script = format!("for it in {files} /proc/{other} /proc/1; do ! ls -d $it || exit 1; done");
-    ask(&dir, &["--project", "a", "run", "sh", "-c", &script]).expect_code(0);
+    let script = format!("ls -d {files} /proc/{other} /proc/1 2> /dev/null; echo looked");
+    let seen = ask(&dir, &["--project", "a", "run", "sh", "-c", &script]).expect_code(0).stdout;
+    let of_host = Vec::from_iter(files.split(' ').filter(|file| fs::remove_file(file).is_ok()));
+    let sees_any = seen.contains(&name) || seen.contains("/proc/");
+    assert!(seen.contains("looked") && !sees_any, "project `a` sees: {seen}");
+    assert!(of_host.is_empty(), "the host has {of_host:?}");
     // The processes of one job share theirs, but the next job of the project has others.
     let script = format!(
-        "! ls /tmp/{name} && rm -f /dev/shm/{name} && touch /tmp/$RANK && until ls /tmp/0 /tmp/1; do sleep 0.1; done"
+        "! ls /tmp/{name} && rm -f /dev/shm/{name} && touch /tmp/$RANK /dev/shm/{name}$RANK && \
+         timeout {} sh -c 'until ls /tmp/0 /tmp/1 /dev/shm/{name}0 /dev/shm/{name}1; do sleep 0.1; done'",
+        GUARD.as_secs()
     );
     ask(&dir, &["--project", "b", "run", "--ranks", "2", "sh", "-c", &script]).expect_code(0);
     does(&dir, "stop other");

@@ -10,8 +10,11 @@ use api::spec::command::{CommandSpec, SourceId};
 use client::ClusterClient;
 use serde_json::Value;
 
+use crate::common::network::own_network;
 use crate::common::roles::{make_certificates, start_coordinator, write_config};
-use crate::common::{Running, ask, ask_json, command, eventually, free_ports, run, scratch};
+use crate::common::{
+    Running, ask, ask_json, command, eventually, free_ports, run, scratch, wait_for_leader,
+};
 
 /// A request for the key `$0` of the store. Prints the status.
 const S3: &str = r#"curl -sS -o /dev/null -w '%{http_code}' --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 \
@@ -20,13 +23,14 @@ const S3: &str = r#"curl -sS -o /dev/null -w '%{http_code}' --noproxy '*' --aws-
 
 #[test]
 fn equal_sources_and_models_of_two_projects_are_kept_apart() {
+    let Some(_network) = own_network() else { return };
     let folder = &*scratch();
     make_certificates(folder);
     let (ports, code) = (free_ports(1), &folder.join("code"));
     let http = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let root = &write_config(folder, "c", 1, ("127.0.0.1", &ports), http);
     let _coordinator = start_coordinator(root);
-    eventually("a leader", || (ask(root, &["jobs"]).code == 0).then_some(()));
+    wait_for_leader(root);
     fs::create_dir_all(code).expect("created");
     fs::write(code.join("inference.py"), "def model_fn(folder): ...\n").expect("written");
     let does = |at: &Path, line: &str| {
@@ -74,23 +78,26 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
     let client =
         runtime.block_on(ClusterClient::connect(&coordinators, &config.tls, eve.1.clone()));
     let client = client.expect("connected");
-    let is_closed_to_eve = |(id, keys): &(SourceId, [String; 2]), owner: &Path| {
+    let open_to_eve = |(id, keys): &(SourceId, [String; 2]), owner: &Path| {
+        let mut open = Vec::new();
         for key in keys {
             assert_eq!(s3(owner, key, &[]), "200", "{key}");
-            assert!(is_refused(s3(&eve.0, key, &[])), "{key}");
+            let status = s3(&eve.0, key, &[]);
+            open.extend((!is_refused(status.clone())).then(|| format!("{status} for {key}")));
         }
         let spec = CommandSpec::new("copies".parse().expect("a name"), vec!["true".into()]);
         let spec = CommandSpec { source: Some(id.clone()), ..spec };
-        let refusal = runtime.block_on(client.submit(&spec)).map(drop).expect_err("refused");
-        assert!(refusal.to_string().contains("does not belong to project `b`"), "{refusal}");
+        match runtime.block_on(client.submit(&spec)) {
+            Ok(_) => open.push(format!("a run in the folder {}", id.digest)),
+            Err(why) => {
+                assert!(why.to_string().contains("does not belong to project `b`"), "{why}")
+            }
+        }
+        open
     };
 
     let of_ann = send(&ann.0, "of-ann");
-    is_closed_to_eve(&of_ann, &ann.0);
-    assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
-    // Whoever may read a run can repeat it in another project.
-    does(root, "rerun of-ann --name again");
-
+    let mut open = open_to_eve(&of_ann, &ann.0);
     let import = |at: &Path, name: &str| {
         let many = format!("s3://cohort/projects/{name}/models");
         let name = format!("many-{name}");
@@ -101,18 +108,32 @@ fn equal_sources_and_models_of_two_projects_are_kept_apart() {
         let fact: Value = record("model", &name)["spec"]["files"]["fact"].clone();
         serde_json::from_value::<ModelFact>(fact).expect("a model")
     };
-    let (of_a, of_b) = (import(&ann.0, "a"), import(&eve.0, "b"));
+    let of_a = import(&ann.0, "a");
     let list = format!("{}/files-import.json", of_a.key);
-    assert_eq!((&of_a.sha256, s3(&ann.0, &list, &[])), (&of_b.sha256, "200".to_owned()));
+    assert_eq!(s3(&ann.0, &list, &[]), "200");
     assert!(is_refused(s3(&eve.0, &list, &[])));
-    assert!(is_refused(s3(&eve.0, &format!("{}/new", of_a.key), &["-X", "PUT", "-d", "x"])));
-    let copy = ModelFact { many: None, ..of_a };
-    let refusal = runtime.block_on(client.register("copy".parse().expect("a name"), "", copy));
-    assert!(
-        refusal.map(drop).expect_err("refused").to_string().contains("no model of project `b`")
+    let status = s3(&eve.0, &format!("{}/new", of_a.key), &["-X", "PUT", "-d", "x"]);
+    open.extend(
+        (!is_refused(status.clone())).then(|| format!("{status} for a write to {}", of_a.key)),
     );
+    let copy = ModelFact { many: None, ..of_a.clone() };
+    match runtime.block_on(client.register("copy".parse().expect("a name"), "", copy)) {
+        Ok(_) => open.push(format!("a model with {list}")),
+        Err(why) => assert!(why.to_string().contains("no model of project `b`"), "{why}"),
+    }
+    assert!(open.is_empty(), "project `b` gets of project `a`: {open:#?}");
+
+    // Equal content opens nothing either.
+    assert_eq!(import(&eve.0, "b").sha256, of_a.sha256);
+    assert!(is_refused(s3(&eve.0, &list, &[])));
+    assert_ne!(send(&eve.0, "of-eve").0, of_ann.0);
+    // Whoever may read a run can repeat it in another project.
+    does(root, "rerun of-ann --name again");
+    let copy = record("command", "again")["spec"]["source"]["digest"].clone();
+    let own = api::spec::prefix::of_project("default");
+    assert!(copy.as_str().is_some_and(|it| it.starts_with(&own)), "it would go with `a`: {copy}");
 
     does(root, "roles on --strict");
-    is_closed_to_eve(&earlier, &dan.0);
+    assert_eq!(open_to_eve(&earlier, &dan.0), Vec::<String>::new());
     does(&dan.0, "rerun earlier --name later");
 }

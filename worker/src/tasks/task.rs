@@ -59,6 +59,7 @@ use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::warm;
+use crate::tenant::Tenancy;
 use crate::tenant::acting::Acting;
 use crate::tenant::built_in;
 use crate::tenant::fences::{Fenced, Fences};
@@ -218,7 +219,8 @@ impl Task {
             }
         }
         if let Some(Fenced { fence, disk }) = fenced {
-            drop(fence);
+            // The last task of a project frees its shared memory.
+            let _ = tokio::task::spawn_blocking(move || drop(fence)).await;
             disk.leave().await;
         }
         info!(task = %id, %cause, "task ended");
@@ -243,7 +245,8 @@ impl Task {
             let (shared, workload) = (self.shared.clone(), self.id.workload.clone());
             let enter = async {
                 let jail = tenancy.jail.clone().or_else(|| tenancy.built_in.clone());
-                *fenced = Fences::admit(shared, tenancy.tenant.clone(), jail, workload).await?;
+                let (tenant, only_cleans) = (tenancy.tenant.clone(), tenancy.only_cleans);
+                *fenced = Fences::admit(shared, tenant, jail, workload, only_cleans).await?;
                 tenancy.enter().await
             };
             self.acting = tokio::select! {
@@ -340,10 +343,12 @@ impl Task {
         }
         shared.ledger.started(&id, pid);
         let inquiring = self.program.inquiry.take().map(|inquiry| {
+            let data = Tenancy::store_for(self.program.tenancy.as_deref(), &shared);
+            let stores = (shared.folders.stores.of(&id), data);
             let (id, ledger, now) = (id.clone(), shared.ledger.clone(), self.now.clone());
             let report =
                 move |report| ledger.report(&id, RankLine { generation: now.generation(), report });
-            inquiry.start(shared.clone(), self.acting.clone(), report)
+            inquiry.start(shared.clone(), stores, self.acting.clone(), report)
         });
 
         let give_up = CancellationToken::new();

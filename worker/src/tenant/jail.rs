@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::reach::without_links;
 
+use super::memory;
 use super::private::{Temporary, replaced};
 use crate::exec::container::delete_changes;
 use crate::exec::namespace::{bind, mounts_in, protect};
@@ -80,7 +81,7 @@ pub(crate) struct Jail {
     /// The cluster's secrets, backups and former stores, and the folders of other projects.
     pub(super) hidden: Vec<PathBuf>,
     /// The folders of the user that it sees.
-    pub(crate) writable: Vec<PathBuf>,
+    pub(super) writable: Vec<PathBuf>,
     /// Given if roles are strict.
     temporary: Option<Temporary>,
 }
@@ -132,7 +133,7 @@ impl User {
 
 impl Jail {
     /// `run`: the folder of the command. `secrets`: the files and folders of the cluster on this host.
-    pub(crate) fn new(
+    pub(super) fn new(
         tenant: &Tenant,
         run: PathBuf,
         store: Option<&Path>,
@@ -149,7 +150,7 @@ impl Jail {
         };
         let (user, own) =
             (User::of(&tenant.project, &folder), worker.join("projects").join(&folder));
-        let memory = format!("{folder}.{}", user.id);
+        let memory = memory::folder(&memory_name(&own, &user)).join("programs");
         Self {
             writable: vec![own.join("home"), run.clone()],
             temporary: tenant.is_strict.then(|| Temporary { folder: run.clone(), memory }),
@@ -166,7 +167,7 @@ impl Jail {
     pub(super) fn for_built_in(&self, task: &TaskId) -> Self {
         let own = |it: &Temporary| Temporary {
             folder: self.many(task),
-            memory: format!("{}.built-in", it.memory),
+            memory: it.memory.with_file_name("built-in"),
         };
         let temporary = self.temporary.as_ref().map(own);
         Self { writable: vec![self.built_in()], temporary, ..self.clone() }
@@ -180,6 +181,11 @@ impl Jail {
     /// Whether it has its own temporary folders, and must see only its own processes.
     pub(crate) fn is_private(&self) -> bool {
         self.temporary.is_some()
+    }
+
+    /// What the project's shared memory is called on this host.
+    pub(super) fn memory_name(&self) -> String {
+        memory_name(&self.own, &self.user)
     }
 
     pub(crate) fn home(&self) -> PathBuf {
@@ -197,7 +203,7 @@ impl Jail {
     }
 
     /// Makes the folders of the user, and closes that of the store.
-    pub(crate) fn prepare(&self) -> io::Result<()> {
+    pub(super) fn prepare(&self) -> io::Result<()> {
         let _alone = lock(&PREPARING);
         self.store.as_deref().map(|store| self.close(store)).transpose()?;
         let mut projects =
@@ -392,6 +398,10 @@ impl Shown {
         let real = fs::read_link(descriptor(&opened))?;
         Ok(Self { opened, real, given: path.to_owned(), is_writable })
     }
+}
+
+fn memory_name(project: &Path, user: &User) -> String {
+    format!("{}.{}", project.file_name().unwrap_or_default().display(), user.id)
 }
 
 fn named(step: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use api::config::{EncryptionSection, StoreSection};
-use api::{Address, ExitClass, Secret};
+use api::{Address, ExitClass};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use store::repository::Snapshot;
-use store::{Store, StoreError, derive_secret};
+use store::{Store, StoreError};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
@@ -38,7 +38,7 @@ pub(super) struct Manifest {
     /// Where the cluster ran.
     pub(super) coordinators: Vec<Address>,
     pub(super) store_uri: String,
-    /// See [`token_id`].
+    /// See [`store::signing::token_id`].
     pub(super) token_id: String,
     /// False: `objects` are only the archived records.
     pub(super) has_store: bool,
@@ -75,11 +75,6 @@ impl Sum {
     pub(super) fn of(content: &[u8]) -> Self {
         Self { bytes: content.len() as u64, sha256: api::hex(Sha256::digest(content)) }
     }
-}
-
-/// Tells tokens apart without revealing them.
-pub(super) fn token_id(token: &Secret) -> String {
-    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
 }
 
 /// A store whose objects are read and written as they are.
@@ -213,7 +208,12 @@ pub(super) async fn copy_all(
         let Some(ended) = running.join_next().await else { return Ok(done) };
         match ended.or_internal("cannot copy an object")? {
             (key, Err(error)) if error.is_not_found() => done.insert(key, None),
-            (key, copied) => done.insert(key, Some(copied?)),
+            (key, Ok(sum)) => done.insert(key, Some(sum)),
+            (_, Err(error)) => {
+                // Otherwise the others take the end of the process for a failure of the store, and warn.
+                running.shutdown().await;
+                return Err(error.into());
+            }
         };
     }
 }
