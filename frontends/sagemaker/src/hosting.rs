@@ -225,8 +225,7 @@ async fn import_container(
     let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
     // No release has served a Booster, so nobody relies on its format.
     if runtime.is_some() && (!has_plain_handlers || algorithm == Some(Algorithm::Xgboost)) {
-        let short = image.rsplit('/').next().unwrap_or(image);
-        environment.insert(IMAGE_VARIABLE.into(), short.into());
+        environment.insert(IMAGE_VARIABLE.into(), images::short_name(image).into());
     }
     if many.is_some() {
         environment.insert("SAGEMAKER_MULTI_MODEL".into(), "true".into());

@@ -94,6 +94,14 @@ pub(crate) fn built_in_name(image: &str) -> Option<&str> {
     (is_anywhere || is_of_aws && ["1", "latest"].contains(&tag)).then_some(name)
 }
 
+/// The repository and the tag of an image. The first image of XGBoost is named like the later ones.
+pub(crate) fn short_name(image: &str) -> &str {
+    match built_in_name(image) {
+        Some("xgboost") => "sagemaker-xgboost:0.72",
+        _ => image.rsplit('/').next().unwrap_or(image),
+    }
+}
+
 /// Refuses the images of built-in algorithms that are not available.
 pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<()> {
     let is_available = |image: &str| schema(options, image).is_some() || find(image).is_some();
@@ -102,7 +110,7 @@ pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<()> {
     let others = TABLE.built_in.iter().map(String::as_str);
     let others = Vec::from_iter(others.filter(|other| is_available(&image.replace(name, other))));
     Err(ApiError::validation(format!(
-        "the built-in algorithm `{name}` is not available here: use {}, sagemaker-xgboost (such as version 1.7-1), \
+        "the built-in algorithm `{name}` is not available here: use {}, \
          or a script with scikit-learn, XGBoost, PyTorch, TensorFlow or Hugging Face",
         others.join(", ")
     )))
@@ -175,8 +183,7 @@ fn lines(package: &str, hole: &str, versions: &[(Option<&str>, &str)]) -> Vec<St
 }
 
 fn listed(image: &str) -> Option<Environment> {
-    let name = image.rsplit('/').next()?;
-    let (repository, tag) = name.split_once(':')?;
+    let (repository, tag) = short_name(image).split_once(':')?;
     let version = tag.split('-').next()?;
     let transformers = tag.split('-').find_map(|part| part.strip_prefix("transformers"));
     // Those for endpoints have the same packages.

@@ -20,6 +20,7 @@ import numpy
 import xgboost
 
 from ... import boosting
+from ...serving import boosters
 from ..job import Job
 from .data import Data, format_of, written_of
 
@@ -93,6 +94,7 @@ def former_model(job, rounds):
         sys.exit(f"the channel model must contain one model.tar.gz or {MODEL}, found {len(files)}")
     file = files[0].open("rb") if files[0].name == MODEL else tarfile.open(files[0]).extractfile(MODEL)
     content = file.read()
+    boosters.accept_old_pickles()
     booster = pickle.loads(content) if content.startswith(pickle.PROTO) else xgboost.Booster(model_file=bytearray(content))
     # Else an endpoint would leave out the new rounds.
     booster.set_attr(best_iteration=None, best_score=None, best_ntree_limit=None)

@@ -13,11 +13,11 @@ from typing import Any
 from .formats import CSV, JSON, JSON_LINES, Answer, Refused, negotiate, write_csv
 from .script import Unusable
 
-# How JSON, UBJSON and the binary format begin. `Config` is the first key of a snapshot. Old binary
-# files lack `binf`: they have 136 bytes of parameters, the objective and the kind of booster.
+# Old binary files lack `binf`: they have 136 bytes of parameters, the objective and the kind of booster.
+OLD_START = re.compile(rb".{136}.\0{7}[\w:-]+.\0{7}(gbtree|gblinear|dart)", re.DOTALL)
+# How JSON, UBJSON and the binary format begin. `Config` is the first key of a snapshot.
 START = re.compile(
-    rb'\s*\{\s*"(learner|Config)"|\{L\0{7}.(learner|Config)|binf'
-    rb"|.{136}.\0{7}[\w:-]+.\0{7}(gbtree|gblinear|dart)",
+    rb'\s*\{\s*"(learner|Config)"|\{L\0{7}.(learner|Config)|binf|' + OLD_START.pattern,
     re.DOTALL,
 )
 KEYS = (
@@ -67,6 +67,38 @@ def load(path: Path) -> Any:
             f"XGBoost {xgboost.__version__} cannot load {path.name}, which must come from "
             f"save_model of this or an older version: {str(error).splitlines()[0]}"
         ) from None
+
+
+@functools.cache
+def accept_old_pickles() -> None:
+    """Lets `pickle` load a Booster of a version before 1.0, also in a script's model_fn.
+
+    It holds a model in the binary format, where later versions expect a snapshot.
+    """
+    import xgboost
+
+    usual = xgboost.Booster.__setstate__
+
+    def restore(booster: Any, state: dict[str, Any]) -> None:
+        content = state.get("handle")
+        if not content or not OLD_START.match(content):
+            usual(booster, state)
+            return
+        xgboost.Booster.__init__(booster)
+        try:
+            booster.load_model(bytearray(content))
+        except xgboost.core.XGBoostError as error:
+            raise Unusable(
+                f"XGBoost {xgboost.__version__} cannot load this pickle of a version before 1.0; "
+                f"use an older one, such as 1.7: {str(error).splitlines()[0]}"
+            ) from None
+        names = list(state.get("feature_names") or ())
+        # Those versions made up names for columns that had none.
+        if names != [f"f{place}" for place in range(len(names))]:
+            booster.feature_names = names
+        vars(booster).update({key: state[key] for key in state if key.startswith("best_")})
+
+    xgboost.Booster.__setstate__ = restore
 
 
 def rows(data: Any, boosters: list[Any]) -> Any:

@@ -397,6 +397,7 @@ def of_image(image: str, is_script_mode: bool) -> Defaults:
     if repository == "sagemaker-scikit-learn" and has_many:
         return ManyLearners()
     if repository == "sagemaker-xgboost":
+        boosters.accept_old_pickles()
         if not is_script_mode:
             return ManyBoosters(tag) if has_many else Boosting(tag)
         if os.environ.get("SAGEMAKER_INFERENCE_OUTPUT"):

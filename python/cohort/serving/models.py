@@ -63,6 +63,8 @@ def load(path: Path, device: str = "cpu") -> Any:
     is_pickle = path.suffix in PICKLES or PICKLE.match(start) or start.startswith(b"ccopy_reg")
     if boosters.START.match(start) or not is_pickle:
         return boosters.load(path)
+    if b"xgboost.core" in start:
+        boosters.accept_old_pickles()
     try:
         import joblib
     except ImportError:

@@ -5,12 +5,15 @@ import json
 import random
 import re
 import tarfile
+from pathlib import Path
 
 import boto3
 from botocore.exceptions import WaiterError
-from support import ROLE, channel, end, get, put, refused, sagemaker, same, start
+from support import ROLE, channel, end, get, instances, put, refused, sagemaker, same, start
 
 IMAGE = "x/sagemaker-xgboost:1.7-1"
+# What `image_uris.retrieve` returns for the version "latest".
+FIRST_IMAGE = "811284229777.dkr.ecr.us-east-1.amazonaws.com/xgboost:1"
 runtime, logs = boto3.client("sagemaker-runtime"), boto3.client("logs")
 random.seed(1)
 for name in ("train", "validation"):
@@ -24,7 +27,7 @@ def files(name, archive="model"):
         return {one.name: found.extractfile(one).read() for one in found if one.isfile()}
 
 
-def deploy(name, content, **variables):
+def deploy(name, content, image=IMAGE, **variables):
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
         for path, body in content.items():
@@ -32,7 +35,7 @@ def deploy(name, content, **variables):
             member.size = len(body)
             archive.addfile(member, io.BytesIO(body))
     put(name, packed.getvalue())
-    container = {"Image": IMAGE, "ModelDataUrl": f"s3://mine/{name}", "Environment": variables}
+    container = {"Image": image, "ModelDataUrl": f"s3://mine/{name}", "Environment": variables}
     sagemaker.create_model(ModelName=name, PrimaryContainer=container, ExecutionRoleArn=ROLE)
     variant = {"VariantName": "v", "ModelName": name, "InitialInstanceCount": 1}
     variants = [variant | {"InstanceType": "ml.m5.large"}]
@@ -50,6 +53,8 @@ def deploy(name, content, **variables):
 given = {"objective": "binary:logistic", "num_round": "50", "early_stopping_rounds": "5"}
 for name, more in {"best": {}, "folds": {"_kfold": "3"}, "typo": {"max_dept": "2"}}.items():
     start(name, 1, IMAGE, HyperParameters=given | more, InputDataConfig=CHANNELS)
+old = {"objective": "reg:linear", "silent": "0", "num_round": "3", "rate_drop": "0.3"}
+start("old", 1, FIRST_IMAGE, HyperParameters=old, InputDataConfig=CHANNELS)
 try:
     raise SystemExit(f"accepted: {end('typo')}")
 except AssertionError as error:
@@ -68,6 +73,38 @@ same((len(trees), len(losses)), (losses.index(min(losses)) + 1, len(trees) + 5))
 end("folds")
 same(sorted(files("folds")), [f"xgboost-model-{fold}" for fold in range(3)])
 same(len(files("folds", "output")["predictions.csv"].splitlines()), 300)
+
+end("old")
+EVALUATE = """
+import os, pickle, tarfile
+tarfile.open("/opt/ml/processing/model/model.tar.gz").extractall(path="%s")
+assert os.getcwd() == "%s", os.getcwd()
+assert pickle.load(open("xgboost-model", "rb")).num_boosted_rounds() == 3
+"""
+PLACES = {"parent": ("..", "/"), "here": (".", "/opt/ml/code")}
+for name, places in PLACES.items():
+    put(f"{name}/evaluate.py", EVALUATE % places)
+    inputs = []
+    for to, key in {"code": f"{name}/evaluate.py", "model": "out/old/output/model.tar.gz"}.items():
+        source = {"S3Uri": f"s3://mine/{key}", "LocalPath": f"/opt/ml/processing/{to}"}
+        inputs.append({"InputName": to, "S3Input": source | {"S3DataType": "S3Prefix"}})
+    command = ["python3", "/opt/ml/processing/code/evaluate.py"]
+    sagemaker.create_processing_job(
+        ProcessingJobName=name,
+        AppSpecification={"ImageUri": FIRST_IMAGE, "ContainerEntrypoint": command},
+        ProcessingInputs=inputs,
+        ProcessingResources={"ClusterConfig": instances(1)},
+        RoleArn=ROLE,
+    )
+for name in PLACES:
+    sagemaker.get_waiter("processing_job_completed_or_stopped").wait(ProcessingJobName=name)
+assert not Path("/xgboost-model").exists()
+
+# XGBoost 0.90 wrote this pickle and these predictions. It stores `base_score`, here 0.3, in another way.
+pickled = Path(__file__).with_name("xgboost-0.90.pkl").read_bytes()
+answer = deploy("pickled", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8")
+same([round(float(score), 5) for score in answer.split(",")], [0.24325, 0.58577])
+sagemaker.delete_endpoint(EndpointName="pickled")
 
 # The SDK sets the variable to nothing if there is no script.
 ask = deploy("ensemble", files("folds"), SAGEMAKER_PROGRAM="")

@@ -7,6 +7,7 @@
 mod config;
 mod data;
 mod mounts;
+mod root;
 mod scratch;
 mod variables;
 
@@ -187,14 +188,18 @@ impl WrittenOptMl<'_> {
         self.mount(python, private.is_ok(), is_in_container)?;
         // An image has all its files for itself.
         let is_job = !of.request.is_null() && !of.is_replica && !is_in_container;
+        let mut is_in_root = false;
         if is_job {
             // What it has just mounted is its own already.
             let mut kept = namespace::mounts_in(Path::new("/"));
             kept.retain(|path| !of_host.contains(path));
             kept.extend(of.passed.iter().cloned());
             let changes = of.changes.join(SCRATCH);
-            scratch::provide(&changes, private.is_ok(), &kept, of.request.to_string(), environment)
-                .map_err(file_error(&changes))?;
+            let needs_root = of.processing.is_some() && root::is_needed(argv, &of.folder);
+            let (can_mount, request) = (private.is_ok(), of.request.to_string());
+            is_in_root =
+                scratch::provide(&changes, can_mount, needs_root, &kept, request, environment)
+                    .map_err(file_error(&changes))?;
         }
         let shown = private.and_then(|()| mounts::show(&of.folder, is_in_container));
         let shown = shown.and_then(|()| bind(&of.changes.join("hosts"), Path::new(HOSTS)));
@@ -214,7 +219,11 @@ impl WrittenOptMl<'_> {
         let runs_in = runs_in.filter(|folder| !is_in_container || *folder == MODEL);
         // A job without a script would run in the worker's folder.
         let runs_in = runs_in.or((is_job && of.code.is_none()).then_some(CODE));
-        let here = runs_in.map_or(here, |folder| base.join(folder));
+        let mut here = runs_in.map_or(here, |folder| base.join(folder));
+        if is_in_root {
+            eprintln!("cluster: the script unpacks to `..`, so it starts in /, as on SageMaker");
+            here = "/".into();
+        }
         std::env::set_current_dir(&here).map_err(file_error(&here))?;
         self.add_variables(base, argv, environment, is_in_container);
         Ok(())

@@ -57,13 +57,15 @@ struct Covers<'a> {
 }
 
 /// Covers the host's folders for this process, except those `kept`. `can_mount`: whether it has a mount namespace.
+/// Returns whether it `needs_root` and has got a `/` of its own to write to.
 pub(super) fn provide(
     changes: &Path,
     can_mount: bool,
+    needs_root: bool,
     kept: &[PathBuf],
     request: String,
     environment: &mut BTreeMap<String, OsString>,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     let folder = |name: &str| {
         let path = PathBuf::from(std::env::var_os(name)?).canonicalize().ok()?;
         Some(path)
@@ -87,7 +89,7 @@ pub(super) fn provide(
             "cluster: this host allows no mounts, so later jobs find what this one writes to /tmp, to other absolute \
              paths, and to what its home contains already"
         );
-        return Ok(());
+        return Ok(false);
     }
     let usual = TEMPORARY.iter().filter_map(|path| Path::new(path).canonicalize().ok());
     let temporary: BTreeSet<PathBuf> = usual.chain(folder(TEMPORARY_VARIABLE)).collect();
@@ -106,6 +108,7 @@ pub(super) fn provide(
     let (root, mut first) = (PathBuf::from("/"), temporary);
     let disks = BTreeSet::from_iter(namespace::mounts_in(&root).into_iter().chain([root]));
     first.extend(homes.into_iter().map(|(_, home)| home));
+    first.extend(needs_root.then(|| PathBuf::from("/")));
     // What is inside of a folder comes first, so that no overlay lies on another one.
     first.iter().rev().for_each(|folder| covers.cover(folder, true));
     disks.iter().for_each(|disk| covers.search(disk, DEPTH));
@@ -114,7 +117,7 @@ pub(super) fn provide(
             "cluster: this host allows no overlay of {names}, so later jobs find what this one writes there"
         );
     }
-    Ok(())
+    Ok(needs_root && !covers.shared.contains(Path::new("/")))
 }
 
 impl Covers<'_> {
