@@ -288,6 +288,13 @@ fn a_cached_step_of_sagemaker_sees_addresses_markers_and_the_data_of_its_model()
 }
 
 #[test]
+fn the_distribution_mpi_adds_the_shares_of_two_instances() {
+    if python("COHORT_TEST_MPI").is_some() {
+        check_with("COHORT_TEST_SAGEMAKER", "mpi");
+    }
+}
+
+#[test]
 fn a_labeling_job_checks_its_data_and_keeps_the_labels_that_are_there() {
     check("labeling");
 }

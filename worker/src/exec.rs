@@ -195,6 +195,11 @@ pub enum ExecError {
     /// `mpirun` cannot use the other hosts.
     #[error("cannot use the other hosts for `mpirun`: {0}")]
     Mpi(io::Error),
+    /// The host lacks what SageMaker's distribution `mpi` needs.
+    #[error(
+        "the distribution `mpi` needs Open MPI, but {0}; install it on every worker, such as with `apt install openmpi-bin`"
+    )]
+    NoMpi(&'static str),
     /// It cannot become a program of its project.
     #[error("cannot start the program for its project: {0}")]
     Confinement(io::Error),
@@ -480,6 +485,7 @@ impl ExecPlan {
                     "an image does not contain what reaches them; use one host, or no --image";
                 return Err(ExecError::Mpi(io::Error::other(text)));
             }
+            mpi.check(&environment).map_err(ExecError::NoMpi)?;
             match mpi.join(&environment).map_err(ExecError::Mpi)? {
                 Some(variables) => environment.extend(variables),
                 None => std::process::exit(0),

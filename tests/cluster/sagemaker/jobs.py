@@ -63,7 +63,7 @@ refused(
     image="382416733822.dkr.ecr.us-east-1.amazonaws.com/lda:1",
 )
 refused(
-    "`mpi` is not available",
+    "`mpi` without `entry_point`",
     start,
     "no",
     script="true",

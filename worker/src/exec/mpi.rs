@@ -4,12 +4,15 @@
 //! Every MPI can start its programs with another command than `ssh`, called in the same way. Here it is a script that
 //! calls [`start_on_host`]. Sources: `plm_rsh_agent` of Open MPI, `plm_ssh_agent` of PRRTE, and `HYDRA_LAUNCHER_EXEC` of
 //! MPICH's Hydra, from which Intel MPI's is derived.
+//!
+//! With SageMaker's distribution `mpi`, each process is an instance with data of its own. So MPI takes it for a host, also
+//! beside another one on the same machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -21,6 +24,8 @@ use std::time::{Duration, Instant};
 use api::Secret;
 use api::random::random_hex;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::sethostname;
 use serde::{Deserialize, Serialize};
 use store::derive_secret;
 
@@ -49,6 +54,9 @@ pub(crate) struct Mpi {
     pub(crate) secret: String,
     /// For the files that `mpirun` reads.
     pub(crate) folder: PathBuf,
+    /// The number of MPI processes of each process, if these are instances of SageMaker.
+    #[serde(default)]
+    pub(crate) per_instance: Option<u32>,
 }
 
 /// What a process asks another one for. The other one has sent a random text before.
@@ -69,7 +77,7 @@ fn proof(secret: &str, nonce: &str, line: Option<&str>) -> String {
 #[derive(Serialize, Deserialize)]
 struct Hosts {
     secret: String,
-    addresses: BTreeMap<IpAddr, SocketAddr>,
+    addresses: BTreeMap<String, SocketAddr>,
 }
 
 /// Whether a command starts `mpirun`.
@@ -84,15 +92,50 @@ impl Mpi {
         self.peers.iter().any(|peer| Some(peer.ip()) != self.peers.first().map(SocketAddr::ip))
     }
 
+    /// What an instance lacks. SageMaker's options are those of Open MPI.
+    pub(super) fn check(
+        &self,
+        environment: &BTreeMap<String, OsString>,
+    ) -> Result<(), &'static str> {
+        if self.per_instance.is_none() {
+            return Ok(());
+        }
+        match Command::new(LAUNCHERS[0]).arg("--version").envs(environment).output() {
+            Ok(told) if String::from_utf8_lossy(&told.stdout).contains("Open MPI") => Ok(()),
+            Ok(_) => Err("`mpirun --version` on this host does not name it"),
+            Err(_) => Err("this host has no `mpirun`"),
+        }
+    }
+
+    /// Gives an instance its own host name, by which MPI tells hosts apart. Returns whether it has one.
+    fn rename(&self) -> io::Result<bool> {
+        if self.per_instance.is_none() || self.peers.len() < 2 {
+            return Ok(false);
+        }
+        let name = instance_name(self.rank as usize);
+        let hosts: BTreeSet<_> = self.peers.iter().map(SocketAddr::ip).collect();
+        match unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| sethostname(name)) {
+            Ok(()) => Ok(true),
+            Err(_) if hosts.len() == self.peers.len() => Ok(false),
+            Err(error) => Err(io::Error::other(format!(
+                "instances on one host need their own host names ({error}); allow user namespaces on this host"
+            ))),
+        }
+    }
+
     /// Process 0 returns when all others wait, with the variables for `mpirun`. The others return when it has ended.
     pub(super) fn join(
         &self,
         environment: &BTreeMap<String, OsString>,
     ) -> io::Result<Option<BTreeMap<String, OsString>>> {
+        let has_names = self.rename()?;
         if self.rank > 0 {
             return self.serve(environment).map(|()| None);
         }
-        let variables = self.write()?;
+        let mut variables = self.write(has_names)?;
+        if self.per_instance.is_some() {
+            variables.extend(instance_settings(environment));
+        }
         for peer in self.peers.iter().skip(1) {
             let connection = loop {
                 match TcpStream::connect(peer) {
@@ -109,16 +152,18 @@ impl Mpi {
         Ok(Some(variables))
     }
 
-    /// Writes the files that `mpirun` reads. There is one MPI process for each process of the command.
-    fn write(&self) -> io::Result<BTreeMap<String, OsString>> {
+    /// Writes the files that `mpirun` reads. `has_names`: whether hosts have names instead of addresses.
+    fn write(&self, has_names: bool) -> io::Result<BTreeMap<String, OsString>> {
         fs::create_dir_all(&self.folder)?;
-        let mut slots: Vec<(IpAddr, u32)> = Vec::new();
+        let mut slots: Vec<(String, u32)> = Vec::new();
         let mut addresses = BTreeMap::new();
-        for peer in &self.peers {
-            addresses.entry(peer.ip()).or_insert(*peer);
-            match slots.iter_mut().find(|(host, _)| *host == peer.ip()) {
-                Some((_, count)) => *count += 1,
-                None => slots.push((peer.ip(), 1)),
+        let each = self.per_instance.unwrap_or(1);
+        for (rank, peer) in self.peers.iter().enumerate() {
+            let name = if has_names { instance_name(rank) } else { peer.ip().to_string() };
+            addresses.entry(name.clone()).or_insert(*peer);
+            match slots.iter_mut().find(|(host, _)| *host == name) {
+                Some((_, count)) => *count += each,
+                None => slots.push((name, each)),
             }
         }
         let write = |name: &str, text: String, mode: u32| {
@@ -129,7 +174,7 @@ impl Mpi {
             file?.write_all(text.as_bytes())?;
             Ok::<_, io::Error>(OsString::from(path))
         };
-        let lines = |write: fn(&(IpAddr, u32)) -> String| slots.iter().map(write).collect();
+        let lines = |write: fn(&(String, u32)) -> String| slots.iter().map(write).collect();
         let open_mpi =
             write("hosts", lines(|(host, count)| format!("{host} slots={count}\n")), 0o600)?;
         let hydra =
@@ -155,7 +200,11 @@ impl Mpi {
             ("OMPI_ALLOW_RUN_AS_ROOT", "1".into()),
             ("OMPI_ALLOW_RUN_AS_ROOT_CONFIRM", "1".into()),
         ];
-        Ok(variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
+        // Open MPI would start all processes itself if it found that the names lead to this host.
+        let unresolved = ["OMPI_MCA_if_base_do_not_resolve", "PRTE_MCA_prte_do_not_resolve"];
+        let unresolved = unresolved.map(|name| (name, OsString::from("1")));
+        let variables = variables.into_iter().chain(unresolved.into_iter().filter(|_| has_names));
+        Ok(variables.map(|(name, value)| (name.to_owned(), value)).collect())
     }
 
     /// Starts what process 0 asks for, until `mpirun` has ended.
@@ -173,6 +222,28 @@ impl Mpi {
         }
         Ok(())
     }
+}
+
+fn instance_name(rank: usize) -> String {
+    format!("algo-{}", rank + 1)
+}
+
+/// The settings of Open MPI 4 and 5 for instances, except those that the user has made.
+fn instance_settings(environment: &BTreeMap<String, OsString>) -> BTreeMap<String, OsString> {
+    // Only process 0 has the script that reaches the others.
+    let flat = ["OMPI_MCA_plm_rsh_no_tree_spawn", "PRTE_MCA_plm_ssh_no_tree_spawn"];
+    // The daemons stay children of the task, and their errors reach its log.
+    let attached = ["OMPI_MCA_orte_leave_session_attached", "PRTE_MCA_prte_leave_session_attached"];
+    let switches = flat.into_iter().chain(attached);
+    let mut all: Vec<(&str, OsString)> = switches.map(|name| (name, "1".into())).collect();
+    if let Some(interface) = environment.get("SM_NETWORK_INTERFACE_NAME") {
+        let users = ["OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_oob_tcp_if_include"];
+        all.extend(users.map(|name| (name, interface.clone())));
+        // The daemons of Open MPI 5 refuse loopback.
+        all.extend((interface != "lo").then(|| ("PRTE_MCA_prte_if_include", interface.clone())));
+    }
+    all.retain(|(name, _)| std::env::var_os(name).is_none());
+    all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 fn ask(mut connection: &TcpStream, secret: &str, line: Option<String>) -> io::Result<()> {
@@ -231,7 +302,7 @@ pub fn start_on_host(hosts: &Path, words: &[String]) -> io::Result<u8> {
     // Options are for ssh.
     let mut words = words.iter().skip_while(|word| word.starts_with('-'));
     let host = words.next().map(String::as_str).unwrap_or_default();
-    let address = host.parse().ok().and_then(|host: IpAddr| hosts.addresses.get(&host));
+    let address = hosts.addresses.get(host);
     let address =
         address.ok_or_else(|| io::Error::other(format!("`{host}` is no host of this command")))?;
     let line = words.map(String::as_str).collect::<Vec<_>>().join(" ");

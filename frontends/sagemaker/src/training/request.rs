@@ -1,5 +1,6 @@
 //! Turns `CreateTrainingJob` into a command.
 
+mod mpi;
 pub(super) mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,10 +58,17 @@ pub(crate) async fn command(
         }
         argv.push("train".into());
     }
+    let is_mpi = mpi::is_enabled(request);
+    // An image has no way to the other instances, so each would train by itself.
+    values::refuse(&[(
+        "the distribution `mpi` without `entry_point` or with your own image",
+        is_mpi && (script.is_none() || runtime.is_none()),
+    )])?;
     let installs_source = script.as_ref().is_some_and(|script| script.installs_source);
     let (source, python) = match &mut runtime {
         Some(runtime) => {
             runtime.installs_source = installs_source;
+            runtime.packages.extend(is_mpi.then(|| mpi::PACKAGE.to_owned()));
             (Some(jobs::source(api, folder, runtime).await?), None)
         }
         None if script.is_some() => {
@@ -77,6 +85,9 @@ pub(crate) async fn command(
     let own: BTreeMap<String, String> =
         serde_json::from_value(request["Environment"].clone()).unwrap_or_default();
     environment.extend(own);
+    if is_mpi {
+        mpi::launch(request, &mut argv, &mut environment)?;
+    }
     if runtime.as_ref().is_some_and(|runtime| runtime.pickles_model) {
         environment.insert("COHORT_PICKLES_MODEL".to_owned(), "1".to_owned());
     }
@@ -185,7 +196,6 @@ fn refuse_missing(request: &Value) -> Result<()> {
         ("Gzip in Pipe mode", any(&|it| is_pipe(it) && it["CompressionType"] == "Gzip")),
         ("ShuffleConfig in Pipe mode", any(&|it| is_pipe(it) && it["ShuffleConfig"].is_object())),
         // Each instance would train by itself.
-        ("the distribution `mpi`", launches("mpi")),
         (
             "the distribution `parameter_server`",
             request["ResourceConfig"]["InstanceCount"] != 1 && launches("parameter_server"),
@@ -194,7 +204,11 @@ fn refuse_missing(request: &Value) -> Result<()> {
             "the distribution `multi_worker_mirrored_strategy`",
             launches("multi_worker_mirrored_strategy"),
         ),
-        ("the distribution `smdistributed`", launches("distributed_dataparallel")),
+        (
+            "the distribution `smdistributed`",
+            launches("distributed_dataparallel")
+                || launches("mpi") && request["HyperParameters"]["mp_parameters"].is_string(),
+        ),
         (
             "a CheckpointConfig with another LocalPath than /opt/ml/checkpoints",
             request["CheckpointConfig"]["LocalPath"]

@@ -87,10 +87,11 @@ pub(super) fn program(
     let layout =
         (spec.sagemaker && model.is_none()).then(|| folders.of_instance(task, &spec, is_joining));
     environment.extend(folders.environment(task, layout.as_ref()));
-    let mpi = (is_mpi(&spec.argv) && peers.len() > 1).then(|| {
+    let per_instance = ranks::mpi_processes(&spec, &machine);
+    let mpi = (is_mpi(&spec.argv) && peers.len() > 1 || per_instance.is_some()).then(|| {
         let secret = secrets.mpi.reveal().to_owned();
         let folder = folders.folder(&task.workload).join("mpi");
-        Mpi { rank: rank.0, peers: peers.clone(), secret, folder }
+        Mpi { rank: rank.0, peers: peers.clone(), secret, folder, per_instance }
     });
     // SageMaker's image classification trains with it.
     environment.insert("COHORT_PROGRAM".into(), shared.program.to_string_lossy().into_owned());

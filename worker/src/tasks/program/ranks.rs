@@ -61,6 +61,17 @@ fn is_distributed(spec: &CommandSpec) -> bool {
     Start::of(spec) == Start::Script && values.any(|value| value.eq_ignore_ascii_case("true"))
 }
 
+/// The number of processes on each instance, if it is a script of SageMaker's API with the distribution `mpi`.
+pub(super) fn mpi_processes(spec: &CommandSpec, machine: &Machine<'_>) -> Option<u32> {
+    let given = || {
+        let given =
+            spec.hyperparameters.as_ref()?.get("sagemaker_mpi_num_of_processes_per_host")?;
+        given.trim_matches('"').parse::<u32>().ok()
+    };
+    (Start::of(spec) == Start::Script && is_mpi(&spec.argv))
+        .then(|| given().unwrap_or(machine.gpus).max(1))
+}
+
 /// The variables with the ranks, addresses and threads of a process.
 pub(super) fn variables(
     task: &TaskId,
@@ -107,7 +118,7 @@ pub(super) fn variables(
             all.insert(UNLAUNCHED, world_size.to_string());
         }
     }
-    if launcher == Some(Launcher::Mpi) && world_size > 1 {
+    if launcher == Some(Launcher::Mpi) && world_size > 1 || mpi_processes(spec, machine).is_some() {
         // They describe the processes that `mpirun` starts, which it numbers itself.
         let is_rank = |name: &str| name.ends_with("RANK") || name.ends_with("WORLD_SIZE");
         all.retain(|name, _| name.starts_with("PET_") || *name != RUN_ID && !is_rank(name));
@@ -130,6 +141,9 @@ fn threads(
 ) -> u32 {
     let spec = &assignment.spec;
     let is_replica = assignment.peers.is_empty();
+    if let Some(processes) = mpi_processes(spec, machine) {
+        return (machine.threads(spec) / processes).max(1);
+    }
     let processes = match launcher {
         _ if spec.resources.cpus.is_some() => 1,
         Some(Launcher::Mpi) => return 1,

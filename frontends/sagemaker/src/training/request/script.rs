@@ -27,12 +27,8 @@ pub(super) async fn unpack(
     is_of_aws: bool,
 ) -> Result<Option<Script>> {
     let hyperparameters = &request["HyperParameters"];
-    let own = |name: &str| {
-        let value = hyperparameters[format!("{OWN}{name}")].as_str()?;
-        // The SDK writes its own values as JSON.
-        Some(serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned()))
-    };
-    let (Some(program), Some(uri)) = (own("program"), own("submit_directory")) else {
+    let (Some(program), Some(uri)) = (own(request, "program"), own(request, "submit_directory"))
+    else {
         return Ok(None);
     };
     let uri = in_channel(request, &uri).unwrap_or(uri);
@@ -56,6 +52,12 @@ pub(super) async fn unpack(
         argv.extend([format!("{dashes}{name}"), argument(value.as_str().unwrap_or_default())]);
     }
     Ok(Some(Script { argv, installs_source: !program.ends_with(".sh") }))
+}
+
+/// The hyperparameter `sagemaker_NAME`. The SDK writes its own values as JSON.
+pub(super) fn own(request: &Value, name: &str) -> Option<String> {
+    let value = request["HyperParameters"][format!("{OWN}{name}")].as_str()?;
+    Some(serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned()))
 }
 
 /// The address of a file in a channel. With network isolation, the SDK passes the archive of the script in one.

@@ -1,0 +1,83 @@
+"""The distribution `mpi` with the SDK and Open MPI. The jobs are isolated, because MPI listens on every address."""
+
+import io
+import json
+import os
+import shutil
+import tarfile
+import tempfile
+from pathlib import Path
+
+from botocore.exceptions import WaiterError
+from sagemaker.inputs import TrainingInput
+from sagemaker.tensorflow import TensorFlow
+from support import ROLE, SKLEARN, get, put, refused, sagemaker, same
+
+SCRIPT = """
+import json, os, sys
+from pathlib import Path
+from mpi4py import MPI
+
+world, own = MPI.COMM_WORLD, os.environ
+[share] = Path("/opt/ml/input/data/training").iterdir()
+total = world.allreduce(int(share.read_text()))
+seen = world.gather([own["SM_CURRENT_HOST"], own["OMPI_COMM_WORLD_LOCAL_RANK"], own["MINE"], own["NCCL_DEBUG"]])
+if world.rank == 0:
+    print("total:", total)
+    Path("/opt/ml/model/model.json").write_text(json.dumps([total, seen, sys.argv[1:]]))
+"""
+folder = tempfile.TemporaryDirectory()
+script = Path(folder.name, "train.py")
+script.write_text(SCRIPT)
+put("numbers/a", "1")
+put("numbers/b", "10")
+MPI = Path(os.environ["COHORT_TEST_MPI"])
+WITH_MPI = {"PATH": f"{MPI}/bin:{os.environ['PATH']}", "LD_LIBRARY_PATH": f"{MPI}/lib"}
+
+
+def fit(name, environment=None, image=SKLEARN, **mpi):
+    TensorFlow(
+        entry_point=str(script),
+        role=ROLE,
+        image_uri=image,
+        instance_count=2,
+        instance_type="ml.m5.large",
+        output_path="s3://mine/out",
+        model_dir=False,
+        hyperparameters={"rate": 0.5},
+        metric_definitions=[{"Name": "total", "Regex": r"total: (\d+)"}],
+        environment=environment,
+        enable_network_isolation=True,
+        distribution={"mpi": {"enabled": True, **mpi}},
+    ).fit(
+        TrainingInput("s3://mine/numbers", distribution="ShardedByS3Key"), job_name=name, wait=False
+    )
+
+
+def ended(name):
+    waiter = sagemaker.get_waiter("training_job_completed_or_stopped")
+    try:
+        waiter.wait(TrainingJobName=name)
+    except WaiterError as error:
+        return error.last_response
+    return sagemaker.describe_training_job(TrainingJobName=name)
+
+
+options = "-verbose --NCCL_DEBUG WARN -x MINE=7 -bind-to none"
+fit("sum", WITH_MPI, processes_per_host=2, custom_mpi_options=options)
+job = ended("sum")
+same((job["TrainingJobStatus"], job.get("FailureReason")), ("Completed", None))
+same([metric["Value"] for metric in job["FinalMetricDataList"]], [22])
+with tarfile.open(fileobj=io.BytesIO(get("out/sum/output/model.tar.gz"))) as archive:
+    model = json.load(archive.extractfile("model.json"))
+seen = [[f"algo-{host}", local, "7", "WARN"] for host in "12" for local in "01"]
+same(model, [22, seen, ["--rate", "0.5"]])
+
+if not shutil.which("mpirun"):
+    fit("without")
+    reason = ended("without")["FailureReason"]
+    assert "needs Open MPI, but this host has no `mpirun`" in reason, reason
+
+refused("is `-1`; expected a number of processes", fit, "no", processes_per_host=-1)
+refused("--NCCL_DEBUG has no value", fit, "no", custom_mpi_options="--NCCL_DEBUG")
+refused("with your own image is not available", fit, "no", image="registry.invalid/mine:1")
