@@ -59,6 +59,7 @@ kinds! {
     mod artifact: Artifact;
     mod model: Model;
     mod model_group: ModelGroup;
+    mod model_card: ModelCard;
     mod endpoint_config: EndpointConfig;
     mod endpoint: Endpoint;
     mod transform: Transform;
