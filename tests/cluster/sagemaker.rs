@@ -504,6 +504,10 @@ fn version_3_of_the_sdk_trains_and_serves() {
     for expected in ["/output/model.tar.gz", "prediction ['setosa']"] {
         assert!(trained.stdout.contains(expected), "{trained:?}");
     }
+    // This SDK comes with MLflow and AWS's plugin for it.
+    let script = repository("tests/cluster/sagemaker/tracking.py");
+    let [script, folder] = [&*script, dir].map(|path| path.to_str().expect("UTF-8"));
+    client(&python, dir, &[script, env!("CARGO_BIN_EXE_cluster"), folder]).expect_code(0);
 }
 
 /// XGBoost as SageMaker's own algorithm on two instances, and the same with a script that uses the library.

@@ -433,7 +433,9 @@ impl ExecPlan {
         } else if self.needs_site {
             std::process::exit(1);
         }
-        let has_server = environment.contains_key(Identity::URI_VARIABLE);
+        let named = environment.get(Identity::URI_VARIABLE).map(|it| it.to_str());
+        let planned = self.mlflow.get(Identity::URI_VARIABLE).map(String::as_str);
+        let has_server = named.is_some_and(|named| named != planned);
         if !has_server {
             environment.extend(self.mlflow.iter().map(|(name, it)| (name.clone(), it.into())));
         }

@@ -31,6 +31,14 @@ pub(crate) fn of(api: &Api, part: &Value) -> Option<Instance> {
     Some(Instance { name: name.to_owned(), size: size.clone() })
 }
 
+/// The type of a family, such as `ml.m5.`, that has the least memory of those with at least `bytes`.
+pub(crate) fn smallest(api: &Api, family: &str, bytes: u64) -> Option<&'static str> {
+    let sizes = TYPES.iter().filter(|(name, _)| name.starts_with(family)).map(|(name, size)| {
+        (api.options.instance_types.get(name).unwrap_or(size).memory.0, name.as_str())
+    });
+    sizes.filter(|(memory, _)| *memory >= bytes).min().map(|(_, name)| name)
+}
+
 /// A request as it is checked against the service model, which does not know the `added` types.
 pub(crate) fn for_check<'a>(added: &Types, request: &'a Value) -> Cow<'a, Value> {
     let variants = request["ProductionVariants"].as_array().map_or(0, Vec::len);

@@ -26,6 +26,7 @@ mod model;
 mod operations;
 mod packages;
 mod prepare;
+mod recommended;
 mod rerun;
 mod resources;
 mod rights;
@@ -99,6 +100,7 @@ kinds! {
     mod registry: registry::tagged;
     mod search;
     mod tags;
+    mod tracking_servers: tracking_servers::tagged;
     mod training: jobs::tagged;
     mod transform: transform::JOB.tagged;
     mod tuning: tuning::JOB.tagged;

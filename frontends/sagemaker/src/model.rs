@@ -385,7 +385,7 @@ mod tests {
     }
 
     /// The features of SageMaker, each with words from the names of its operations. The first match counts.
-    const FEATURES: [(&str, &[&str]); 22] = [
+    const FEATURES: [(&str, &[&str]); 23] = [
         ("Tuning", &["Tuning"]),
         ("Training jobs", &["TrainingJob"]),
         ("Processing jobs", &["ProcessingJob"]),
@@ -401,6 +401,7 @@ mod tests {
         ("Pipelines", &["Pipeline"]),
         ("Experiments", &["Experiment", "Trial"]),
         ("Lineage", &["Action", "Artifact", "Association", "Context", "Lineage"]),
+        ("MLflow", &["Mlflow"]),
         ("Search", &["Search"]),
         ("Feature store", &["Feature"]),
         ("AutoML", &["AutoML"]),

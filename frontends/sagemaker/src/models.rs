@@ -38,7 +38,13 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     match operation {
         "CreateModel" => MODEL.send(call, model(api, caller, request).await?).await,
         "DeleteModel" => delete(api, caller, name).await.map(|()| json!({})),
-        "DescribeModel" => Ok(describe(api, caller, &find(api, caller, name).await?)),
+        "DescribeModel" => {
+            let found = find(api, caller, name).await?;
+            let mut reply = describe(api, caller, &found);
+            let recommended = crate::recommended::deployment(api, &found, &reply).await?;
+            reply["DeploymentRecommendation"] = recommended;
+            Ok(reply)
+        }
         _ => list(api, caller, request).await,
     }
 }

@@ -2,6 +2,8 @@
 module sends the questions to the cluster, and the reports nowhere. Python loads it at its start: as `sitecustomize` in a job
 and after `cluster env`, and as `cohort_sdk` in an environment that takes the place of an image of AWS.
 
+It also leads MLflow from the ARN of a tracking server to the cluster.
+
 In a job, it also lets the program import the worker's package as `cohort`, and starts `cluster run --recover`
 and warm restarts.
 
@@ -71,8 +73,44 @@ def send_no_reports(module):
         setattr(module, name, lambda *arguments, **options: None)
 
 
+def tracking_url(uri):
+    """The address of the cluster's MLflow, if this is the ARN of one of its tracking servers."""
+    is_own = str(uri).startswith("arn:") and ":000000000000:mlflow-tracking-server/" in uri
+    return is_own and (os.environ.get("COHORT_MLFLOW_URL") or endpoint())
+
+
+def track_in_the_cluster(module):
+    # The plugin would sign with AWS's keys, which do not tell a job's processes apart. MLflow's token does.
+    ask_aws = getattr(module, "get_host_creds", None)
+
+    def get_host_creds(store_uri):
+        from mlflow.utils.credentials import get_default_host_creds
+
+        url = tracking_url(store_uri)
+        return get_default_host_creds(url) if url else ask_aws(store_uri)
+
+    if ask_aws:
+        module.get_host_creds = get_host_creds
+
+
+def find_artifacts(module):
+    # MLflow sends files through its server only if the tracking URI is a URL.
+    repository = getattr(module, "MlflowArtifactsRepository", None)
+    resolve = getattr(repository, "resolve_uri", None)
+
+    def resolve_uri(artifact_uri, tracking_uri):
+        return resolve(artifact_uri, tracking_url(tracking_uri) or tracking_uri)
+
+    if resolve:
+        repository.resolve_uri = staticmethod(resolve_uri)
+
+
 # The modules of versions 2 and 3.
 CHANGES = {
+    "mlflow.store.artifact.mlflow_artifacts_repo": find_artifacts,
+    "sagemaker_mlflow.mlflow_sagemaker_store": track_in_the_cluster,
+    "sagemaker_mlflow.mlflow_sagemaker_registry_store": track_in_the_cluster,
+    "sagemaker_mlflow.mlflow_sagemaker_workspace_store": track_in_the_cluster,
     "botocore.session": ask_the_cluster,
     "sagemaker.session": know_the_role,
     "sagemaker_core.helper.session_helper": know_the_role,

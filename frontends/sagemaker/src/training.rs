@@ -15,6 +15,7 @@ use store::SAVED_MODEL;
 pub(crate) use self::request::script::argument;
 use crate::context::{Api, Call, Caller};
 use crate::error::{ApiError, Result};
+use crate::resources::{IN_USE, INVALID, NOT_FOUND};
 use crate::values::{self, Listing, name_of, seconds, text};
 use crate::{built_in, images, jobs};
 
@@ -23,8 +24,13 @@ const NAME: &str = "TrainingJobName";
 /// The secondary status of a job that has run, and waits to run again.
 const INTERRUPTED: &str = "Interrupted";
 /// The operations that [`answer`] knows.
-pub(crate) const OPERATIONS: [&str; 4] =
-    ["CreateTrainingJob", "DescribeTrainingJob", "ListTrainingJobs", "StopTrainingJob"];
+pub(crate) const OPERATIONS: [&str; 5] = [
+    "CreateTrainingJob",
+    "DeleteTrainingJob",
+    "DescribeTrainingJob",
+    "ListTrainingJobs",
+    "StopTrainingJob",
+];
 
 pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     match operation {
@@ -38,6 +44,7 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
             let job = jobs::wait_for_end(api, caller, NAME, text(request, NAME)).await?;
             Ok(document(api, caller, &job))
         }
+        "DeleteTrainingJob" => delete(api, text(request, NAME)).await.map(|()| json!({})),
         "StopTrainingJob" => {
             let job = jobs::find(api, NAME, text(request, NAME)).await?;
             if jobs::phase(&job).is_terminal() {
@@ -63,6 +70,23 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
             values::list_pages(api, request, &listing, summaries).await
         }
     }
+}
+
+/// Deletes a job that has ended. What it has written to S3 stays.
+async fn delete(api: &Api, name: &str) -> Result<()> {
+    // Unlike the other operations, AWS documents this kind of error for it.
+    let job = jobs::find(api, NAME, name).await.map_err(|error| match error.kind {
+        INVALID => ApiError { kind: NOT_FOUND, ..error },
+        _ => error,
+    })?;
+    if !jobs::phase(&job).is_terminal() {
+        let status = jobs::status(&job);
+        let text = format!(
+            "Training job {name} is {status}, expected Completed, Failed or Stopped: stop it, or wait for its end."
+        );
+        return Err(ApiError::new(IN_USE, text));
+    }
+    Ok(api.client.delete(job.spec.kind(), &format!("@{}", job.id)).await.map(drop)?)
 }
 
 /// The job or command that does what a request asks for.

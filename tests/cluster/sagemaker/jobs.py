@@ -17,6 +17,18 @@ start(
 same(end("shares")["ModelArtifacts"]["S3ModelArtifacts"], "s3://mine/shares/output/model")
 same([get(f"shares/output/model/algo-{number}") for number in (1, 2)], [b"acb", b"b"])
 
+delete = sagemaker.delete_training_job
+start("brief", script="echo 1 > /opt/ml/model/a")
+saved = end("brief")["ModelArtifacts"]["S3ModelArtifacts"].removeprefix("s3://mine/")
+delete(TrainingJobName="brief")
+refused("ResourceNotFound", delete, TrainingJobName="brief")
+assert get(saved)
+start("brief", script="exec sleep 1000")
+refused("ResourceInUse", delete, TrainingJobName="brief")
+sagemaker.stop_training_job(TrainingJobName="brief")
+end("brief")
+delete(TrainingJobName="brief")
+
 put("result/0", "an object with a checksum")
 source = channels[0]["DataSource"]["S3DataSource"] | {"LocalPath": "/opt/ml/processing/in"}
 output = {

@@ -96,6 +96,8 @@ for operation in AVAILABLE:
             error = "ResourceNotFound", "'missing' does not exist"
         if re.search("Recommendations|Pipeline|Tuning|Context", operation):
             error = "ResourceNotFound", "missing"
+        if re.search("Mlflow|DeleteTrainingJob", operation):
+            error = "ResourceNotFound", "does not exist" if "Mlflow" in operation else "not found"
         if "NotebookInstance" in operation:
             error = INVALID, "does not exist" if "Lifecycle" in operation else "RecordNotFound"
         if re.search("AutoML|Compilation|Labeling|Feature", operation):

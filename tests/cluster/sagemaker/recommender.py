@@ -15,6 +15,18 @@ sagemaker.create_model(
     ModelName="m", PrimaryContainer={"Image": SKLEARN, "ModelDataUrl": "s3://mine/m"}
 )
 
+
+def recommended():
+    found = sagemaker.describe_model(ModelName="m")["DeploymentRecommendation"]
+    each = found["RealTimeInferenceRecommendations"]
+    return found["RecommendationStatus"], [(it["InstanceType"], it["Environment"]) for it in each]
+
+
+deadline = time.monotonic() + 60
+while recommended()[0] == "IN_PROGRESS" and time.monotonic() < deadline:
+    time.sleep(0.1)
+same(recommended(), ("COMPLETED", [("ml.m5.large", {})]))
+
 payload = {"SamplePayloadUrl": "s3://mine/payload", "SupportedContentTypes": ["text/csv"]}
 container = {"PayloadConfig": payload, "SupportedInstanceTypes": ["ml.c5.large"]}
 job = {"JobName": "Size", "JobType": "Default", "RoleArn": ROLE}
@@ -52,6 +64,7 @@ while "CompletionTime" not in (
 [best] = ended["InferenceRecommendations"]
 same((ended["Status"], best["EndpointConfiguration"]["InstanceType"]), ("COMPLETED", "ml.c5.large"))
 assert best["Metrics"]["MaxInvocations"] >= 60
+same(recommended(), ("COMPLETED", [("ml.c5.large", {"OMP_NUM_THREADS": "2"})]))
 [step] = sagemaker.list_inference_recommendations_job_steps(JobName="Size")["Steps"]
 same(step["InferenceBenchmark"]["Metrics"], best["Metrics"])
 listed = sagemaker.list_inference_recommendations_jobs(

@@ -73,7 +73,8 @@ pub(crate) async fn created(
     address: Option<&str>,
 ) -> Result<Vec<Map<String, Value>>> {
     let filter = address.map(|it| Condition::new("title", Operator::Equal, it));
-    let all = api.client.records(Artifact::NAME, Vec::from_iter(filter)).await?;
+    let mut all = api.client.records(Artifact::NAME, Vec::from_iter(filter)).await?;
+    all.retain(|it| !crate::tracking_servers::is_server(it));
     Ok(all.into_iter().map(|it| document(caller, it)).collect())
 }
 

@@ -13,6 +13,11 @@ use crate::tracking::enclose;
 const CHOICES: [&str; 3] =
     [Identity::URI_VARIABLE, Identity::TOKEN_VARIABLE, "MLFLOW_TRACKING_USERNAME"];
 
+/// In the ARN of a tracking server of SageMaker's API, which is another name for the cluster's.
+const OWN_ARN: &str = ":000000000000:mlflow-tracking-server/";
+/// Tells `sdk.py` where such an ARN leads.
+const URL_VARIABLE: &str = "COHORT_MLFLOW_URL";
+
 /// They contain a secret, unless the user, or whoever has started the worker, has chosen another server. A replica is no
 /// run, and has no identity with the cluster's credentials for it.
 pub(super) fn variables(
@@ -31,7 +36,15 @@ pub(super) fn variables(
     }
     // MLflow would print links to pages at that port, which has none.
     let quiet = ("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true".to_owned());
-    variables.into_iter().chain([quiet]).map(|(name, value)| (name.to_owned(), value)).collect()
+    let url = (URL_VARIABLE, shared.tracking_url.clone());
+    let arn = own_arn(spec).map(|arn| (Identity::URI_VARIABLE, arn.clone()));
+    let all = variables.into_iter().chain([quiet, url]).chain(arn);
+    all.map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn own_arn(spec: &CommandSpec) -> Option<&String> {
+    let uri = spec.environment.get(Identity::URI_VARIABLE);
+    uri.filter(|it| it.starts_with("arn:") && it.contains(OWN_ARN))
 }
 
 /// Whether the worker was started in a shell with the variables of `cluster env`. `own` reads its variables.
@@ -49,7 +62,8 @@ fn withheld(spec: &CommandSpec, own: impl Fn(&str) -> Option<String>) -> BTreeMa
 
 fn is_elsewhere(spec: &CommandSpec, own: impl Fn(&str) -> Option<String>) -> bool {
     let inherits = spec.image.is_none() && !has_credentials(&own);
-    CHOICES.iter().any(|&name| {
+    let is_choice = |name: &&str| *name != Identity::URI_VARIABLE || own_arn(spec).is_none();
+    CHOICES.into_iter().filter(is_choice).any(|name| {
         spec.environment.contains_key(name)
             || spec.secrets.contains_key(name)
             || inherits && own(name).is_some()

@@ -1,0 +1,61 @@
+"""MLflow's tracking servers, and the plugin `sagemaker-mlflow`: here, and in a job with roles on."""
+
+import os
+import pathlib
+import subprocess
+import sys
+import urllib.request
+
+from support import ROLE, cluster, refused, sagemaker, same
+
+# If the plugin were left to itself, it would still not ask AWS.
+GUARD = f"SAGEMAKER_MLFLOW_CUSTOM_ENDPOINT={os.environ['AWS_ENDPOINT_URL']}"
+os.environ.update([GUARD.split("=")], MLFLOW_HTTP_REQUEST_MAX_RETRIES="0")
+LOGS = """
+import mlflow
+with mlflow.start_run(run_name="through-the-arn") as run:
+    mlflow.log_metric("loss", 0.5)
+    mlflow.log_text("kept", "note.txt")
+assert mlflow.get_tracking_uri().startswith("arn:")
+assert mlflow.artifacts.load_text(f"runs:/{run.info.run_id}/note.txt") == "kept"
+assert mlflow.get_run(run.info.run_id).data.metrics == {"loss": 0.5}
+"""
+
+name = {"TrackingServerName": "Team"}
+request = {"ArtifactStoreUri": "s3://mine/mlflow", "RoleArn": ROLE, **name}
+create, listed = sagemaker.create_mlflow_tracking_server, sagemaker.list_mlflow_tracking_servers
+arn = create(**request, Tags=[{"Key": "a", "Value": "b"}])["TrackingServerArn"]
+refused("already exists", create, **request)
+found = sagemaker.describe_mlflow_tracking_server(**name)
+same((found["TrackingServerArn"], found["TrackingServerStatus"]), (arn, "Created"))
+same([one["TrackingServerArn"] for one in listed()["TrackingServerSummaries"]], [arn])
+same(listed(TrackingServerStatus="Stopped")["TrackingServerSummaries"], [])
+same(sagemaker.list_tags(ResourceArn=arn)["Tags"], [{"Key": "a", "Value": "b"}])
+assert "mlflow-server" not in str(sagemaker.list_artifacts())
+
+import mlflow
+from sagemaker_mlflow.presigned_url import get_presigned_url
+
+mlflow.set_tracking_uri(arn)
+exec(LOGS)  # noqa: S102
+same(mlflow.MlflowClient().create_registered_model("by-arn").name, "by-arn")
+browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+browser.open(get_presigned_url())
+assert b"through-the-arn" in browser.open(f"{found['TrackingServerUrl']}/runs").read()
+sagemaker.delete_mlflow_tracking_server(**name)
+refused("ResourceNotFound", sagemaker.describe_mlflow_tracking_server, **name)
+
+folder = pathlib.Path(sys.argv[-1]).with_name("code")
+folder.mkdir()
+cluster("project", "add", "vision", "--folder", str(folder))
+cluster("user", "add", "eve", "--role", "vision=member")
+key = cluster("key", "create", "--user", "eve")[-1]["key"]
+cluster("roles", "on")
+words = ["run", "--name", "logs", "-e", GUARD, "-e", f"MLFLOW_TRACKING_URI={arn}", "--"]
+is_job = "assert run.info.run_id.startswith('logs'), run"
+subprocess.run(
+    [sys.argv[1], "--dir", sys.argv[-1], *words, sys.executable, "-c", LOGS + is_job],
+    cwd=folder,
+    env=os.environ | {"COHORT_KEY": key},
+    check=True,
+)
