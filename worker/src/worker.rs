@@ -250,6 +250,7 @@ fn session_options(
         holds_points: true,
         takes_secrets: true,
         has_rank_sockets: true,
+        level: api::spec::command::CommandSpec::LEVEL,
         isolation,
         saving: Vec::new(),
         incarnation,

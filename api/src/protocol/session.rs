@@ -169,6 +169,9 @@ pub struct WorkerHello {
     /// Whether the programs of its commands can be ranks, and save checkpoints through it. Not in earlier releases.
     #[serde(default)]
     pub has_rank_sockets: bool,
+    /// It can read the commands whose [`level`](crate::spec::command::CommandSpec::level) is at most this.
+    #[serde(default)]
+    pub level: u32,
     /// Which projects it can serve with `--strict`.
     #[serde(default)]
     pub isolation: super::tenant::Isolation,

@@ -183,6 +183,14 @@ pub struct CommandSpec {
 }
 
 impl CommandSpec {
+    /// The highest [`Self::level`] that this release knows.
+    pub const LEVEL: u32 = 1;
+
+    /// Which workers can read it. One of a lower level would end its session, so it gets no such task.
+    pub fn level(&self) -> u32 {
+        self.transform.as_ref().is_some_and(|work| work.batch.adds_ids).into()
+    }
+
     /// A program may do anything between two steps. So a hang is only reported, unless the user sets a time.
     pub const USUAL_RECOVERY: Recovery = Recovery {
         max_failures: 5,

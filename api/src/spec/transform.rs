@@ -76,6 +76,9 @@ pub struct Batch {
     /// How the answers are put together.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub assemble: Option<Assemble>,
+    /// Whether each record of the output gets an id and the time of the start, by which labels find it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub adds_ids: bool,
 }
 
 impl Batch {

@@ -80,6 +80,7 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
         joins: processing["JoinSource"] == "Input",
         output_filter: filter("OutputFilter")?,
         assemble: (output["AssembleWith"] == "Line").then_some(Assemble::Line),
+        adds_ids: false,
     };
     let model = models::version(api, caller, text(request, "ModelName")).await?.to_string();
     let mut channels = Channels::default();

@@ -156,9 +156,10 @@ fn check(spec: &MonitorSpec) -> Result<(), String> {
             return Err(format!("found {}, expected s3://BUCKET/PREFIX", quoted(uri)));
         }
     }
-    if batches.is_some() && spec.labels.is_some() {
+    if batches.is_some() && spec.labels.is_some() && spec.request.is_none() {
         return Err(
-            "the records of batch transforms have no ids here, so labels cannot find them".into()
+            "labels for batch transforms need SageMaker's API, which gives their records ids"
+                .into(),
         );
     }
     if batches.is_some() && spec.asks_model {

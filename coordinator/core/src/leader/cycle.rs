@@ -225,7 +225,10 @@ impl<'a> Cycle<'a> {
             return Step::Wait(Waits::shortly("waits for other preemptions to end".into()));
         }
         let is_head = is_first && allowed >= needs && self.heads.len() < HEADS_MAX;
-        let holds_queue = !backfills && asks.hosts.is_any() && !leader.has_dedicated();
+        let holds_queue = !backfills
+            && asks.hosts.is_any()
+            && !leader.has_dedicated()
+            && leader.workers.values().all(|it| it.is_lost || it.level >= asks.level);
         let waits = (is_head || allowed < needs).then(|| Waits { holds_queue, ..waits() });
         self.searches += usize::from(searches);
         self.heads.extend(is_head.then(|| Head::new(workload)));

@@ -14,7 +14,8 @@ impl Leader {
     }
 
     pub(super) fn serves(&self, worker: &Worker, workload: &Workload) -> bool {
-        self.restriction(worker).is_none_or(|it| it.serves(workload.project()))
+        worker.level >= workload.level()
+            && self.restriction(worker).is_none_or(|it| it.serves(workload.project()))
     }
 
     /// Whether projects wait for different workers.
@@ -26,8 +27,13 @@ impl Leader {
     pub(super) fn closed_to(&self, workload: &Workload) -> String {
         let mut closed =
             self.workers.iter().filter(|(_, it)| !it.is_lost && !self.serves(it, workload));
-        let first = self.is_strict.then(|| closed.next()).flatten();
-        first.map(|(name, it)| format!("; `{name}` {}", it.isolation.limit())).unwrap_or_default()
+        match closed.next() {
+            Some((name, it)) if it.level < workload.level() => {
+                format!("; `{name}` has an earlier release, which cannot run it: upgrade it")
+            }
+            Some((name, it)) => format!("; `{name}` {}", it.isolation.limit()),
+            None => String::new(),
+        }
     }
 
     /// Refuses a worker that could get no task. One with tasks from before `--strict` may finish them.

@@ -94,7 +94,16 @@ impl Workload {
                 Spec::Replicas(_) => true,
                 Spec::Command(spec) => spec.app,
             };
-        Asks { cpus, memory, gpus, hosts, is_small, project: Some(self.project().to_owned()) }
+        let project = Some(self.project().to_owned());
+        Asks { cpus, memory, gpus, hosts, is_small, project, level: self.level() }
+    }
+
+    /// Workers of a lower level cannot read its tasks.
+    pub(super) fn level(&self) -> u32 {
+        match &self.spec {
+            Spec::Command(spec) => spec.level(),
+            Spec::Job(_) | Spec::Replicas(_) => 0,
+        }
     }
 
     /// The user's program that its tasks run.

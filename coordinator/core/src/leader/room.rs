@@ -26,6 +26,8 @@ pub(super) struct Asks {
     pub(super) is_small: bool,
     /// Absent: the question is only about resources.
     pub(super) project: Option<String>,
+    /// The least level of a worker that can read it.
+    pub(super) level: u32,
 }
 
 /// What is free on one worker. Resources that the worker did not report are unlimited.
@@ -42,6 +44,7 @@ pub(super) struct Room {
     host: Arc<HostResources>,
     /// Absent: it serves all projects.
     restriction: Option<Arc<Isolation>>,
+    level: u32,
 }
 
 pub(super) type Rooms = BTreeMap<Name, Room>;
@@ -62,6 +65,7 @@ impl Room {
             small: 0,
             host: Arc::clone(host),
             restriction: None,
+            level: 0,
         }
     }
 
@@ -72,7 +76,11 @@ impl Room {
 
     /// What would be free without any task.
     pub(super) fn emptied(&self) -> Self {
-        Self { restriction: self.restriction.clone(), ..Self::of(self.all_slots, &self.host) }
+        Self {
+            restriction: self.restriction.clone(),
+            level: self.level,
+            ..Self::of(self.all_slots, &self.host)
+        }
     }
 
     /// How many tasks fit that need this.
@@ -83,7 +91,7 @@ impl Room {
         };
         let restricted = self.restriction.as_ref().zip(asked.project.as_ref());
         let is_closed = restricted.is_some_and(|(it, project)| !it.serves(project));
-        if fits == 0 || is_closed || !asked.hosts.allows(&self.host) {
+        if fits == 0 || is_closed || asked.level > self.level || !asked.hosts.allows(&self.host) {
             return 0;
         }
         if let Some(cpus) = asked.cpus {
@@ -226,7 +234,7 @@ impl Leader {
     /// What a worker has without any task.
     fn room_of(&self, worker: &Worker) -> Room {
         let restriction = self.restriction(worker).cloned().map(Arc::new);
-        Room { restriction, ..Room::of(worker.slots, &worker.resources) }
+        Room { restriction, level: worker.level, ..Room::of(worker.slots, &worker.resources) }
     }
 
     /// Whether a workload takes endpoint slots, on whichever worker it runs.

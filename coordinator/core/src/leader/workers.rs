@@ -135,6 +135,8 @@ pub(super) struct Worker {
     pub(super) takes_offloads: bool,
     /// Whether its release lets programs be ranks.
     pub(super) has_rank_sockets: bool,
+    /// The highest level of the commands that its release can read.
+    pub(super) level: u32,
     pub(super) isolation: Isolation,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
@@ -243,6 +245,7 @@ impl Leader {
             slots,
             takes_offloads: hello.takes_offloads,
             has_rank_sockets: hello.has_rank_sockets,
+            level: hello.level,
             isolation: hello.isolation,
             saving: hello.saving.into_iter().map(|task| (task, now)).collect(),
             resources: Arc::new(resources),

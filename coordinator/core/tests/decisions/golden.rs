@@ -669,6 +669,10 @@ impl Stage {
             takes_offloads: !words.pairs.contains_key("release"),
             holds_points: true,
             has_rank_sockets: !words.pairs.contains_key("release"),
+            level: match words.pairs.contains_key("release") {
+                true => 0,
+                false => api::spec::command::CommandSpec::LEVEL,
+            },
             isolation: api::protocol::tenant::Isolation {
                 can_confine: ["release", "obstacle"]
                     .iter()

@@ -187,6 +187,7 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
         holds_points: false,
         takes_secrets: true,
         has_rank_sockets: true,
+        level: api::spec::command::CommandSpec::LEVEL,
         isolation: api::protocol::tenant::Isolation { can_confine: true, ..Default::default() },
         saving: Vec::new(),
         cluster_id: "cohort".into(),

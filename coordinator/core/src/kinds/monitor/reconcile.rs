@@ -44,7 +44,7 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &View<'_>) -> Plan
     }
     let endpoint = record.spec.input.endpoint().map(|name| name.as_str());
     let endpoint = endpoint.and_then(|name| view.get::<EndpointRecord>(KIND_ENDPOINT, name));
-    note_source(&record.spec.input, endpoint.as_ref(), &mut record.status);
+    note_source(&record.spec, endpoint.as_ref(), &mut record.status);
     if record.spec.paused {
         record.status.next_ms = None;
     }
@@ -164,9 +164,10 @@ fn trigger(monitor: &RecordOf<Monitor>, view: &View<'_>) -> Option<Action> {
 }
 
 /// Remembers where the requests are, so that the last ones of a variant or an endpoint that is gone are checked, too.
-fn note_source(input: &Input, endpoint: Option<&EndpointRecord>, status: &mut MonitorStatus) {
-    if let Input::Batches(uri) = input {
-        let folders = ["input".to_owned()].into();
+fn note_source(spec: &MonitorSpec, endpoint: Option<&EndpointRecord>, status: &mut MonitorStatus) {
+    if let Input::Batches(uri) = &spec.input {
+        // The answers have the ids that labels name.
+        let folders = [if spec.labels.is_some() { "output" } else { "input" }.to_owned()].into();
         status.source = Some(Source { uri: uri.clone(), folders, is_batch: true });
     }
     let Some(EndpointRecord { status: of, .. }) = endpoint else { return };
