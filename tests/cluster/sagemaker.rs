@@ -212,6 +212,11 @@ fn model_packages_are_the_versions_of_the_registry() {
 }
 
 #[test]
+fn model_cards_keep_their_versions_and_are_found_and_exported() {
+    check_with("COHORT_TEST_SAGEMAKER", "cards");
+}
+
+#[test]
 fn buckets_have_listings_ranges_parts_checksums_and_presigned_urls() {
     check("buckets");
 }

@@ -53,7 +53,7 @@ const STAGES: [(&str, &[&str]); 7] = [
     ("Team", &["user", "project", "key", "bucket"]),
 ];
 /// The kinds that the cluster keeps for other records or for SageMaker's API, and those of runs, whose lists fold nothing.
-const INTERNAL: [&str; 17] = [
+const INTERNAL: [&str; 18] = [
     "job",
     "command",
     "run",
@@ -64,6 +64,7 @@ const INTERNAL: [&str; 17] = [
     "pipeline-answer",
     "trial",
     "artifact",
+    "model-card",
     "endpoint-config",
     "monitor-definition",
     "lifecycle-config",

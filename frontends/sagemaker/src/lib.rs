@@ -84,6 +84,7 @@ macro_rules! kinds {
 
 kinds! {
     mod automl: automl::tagged;
+    mod cards: cards::CARD.tagged;
     mod compilation: compilation::JOB.tagged;
     mod configs: configs::tagged;
     mod endpoints: endpoints::ENDPOINT.tagged;

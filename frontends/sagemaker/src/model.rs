@@ -1,7 +1,7 @@
 //! The service model: every operation and shape of SageMaker's API with its constraints. Requests are checked against it,
 //! with the messages of the real service.
 //!
-//! `api-model.json` comes from botocore (see NOTICE).
+//! `api-model.json` comes from botocore (see NOTICE). `ModelCardContent` lacks its pattern `.*`, which would refuse indented JSON.
 
 #[cfg(test)]
 mod spelling_tests;
@@ -385,12 +385,13 @@ mod tests {
     }
 
     /// The features of SageMaker, each with words from the names of its operations. The first match counts.
-    const FEATURES: [(&str, &[&str]); 23] = [
+    const FEATURES: [(&str, &[&str]); 24] = [
         ("Tuning", &["Tuning"]),
         ("Training jobs", &["TrainingJob"]),
         ("Processing jobs", &["ProcessingJob"]),
         ("Batch transform", &["TransformJob"]),
         ("Model registry", &["ModelPackage"]),
+        ("Model cards", &["ModelCard"]),
         ("Monitoring", &["Monitoring", "JobDefinition"]),
         ("Endpoints", &["Endpoint"]),
         ("Models", &["Model"]),

@@ -164,7 +164,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Version> 
 }
 
 /// A `UserContext`.
-fn user(name: &str) -> Value {
+pub(crate) fn user(name: &str) -> Value {
     let arn = format!("arn:aws:iam::{ACCOUNT}:user/{name}");
     json!({ "UserProfileName": name, "IamIdentity": { "Arn": arn } })
 }

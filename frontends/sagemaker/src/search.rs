@@ -23,7 +23,9 @@ use crate::experiments::catalog::Catalog;
 use crate::experiments::documents::optional;
 use crate::experiments::{component, documents, trials};
 use crate::values::{Pager, items, sortable, text, time, wrong_token};
-use crate::{endpoints, features, jobs, models, pipelines, registry, tags, training, tuning};
+use crate::{
+    cards, endpoints, features, jobs, models, pipelines, registry, tags, training, tuning,
+};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 1] = ["Search"];
@@ -43,6 +45,7 @@ pub(crate) enum Resource {
     Model,
     Group,
     Package,
+    Card,
     Pipeline,
     Execution,
     Tuning,
@@ -50,7 +53,7 @@ pub(crate) enum Resource {
     Feature,
 }
 
-const RESOURCES: [(&str, Resource); 13] = [
+const RESOURCES: [(&str, Resource); 14] = [
     ("TrainingJob", Resource::TrainingJob),
     ("Experiment", Resource::Experiment),
     ("ExperimentTrial", Resource::Trial),
@@ -59,6 +62,7 @@ const RESOURCES: [(&str, Resource); 13] = [
     ("Model", Resource::Model),
     ("ModelPackageGroup", Resource::Group),
     ("ModelPackage", Resource::Package),
+    ("ModelCard", Resource::Card),
     ("Pipeline", Resource::Pipeline),
     ("PipelineExecution", Resource::Execution),
     (tuning::NOUN, Resource::Tuning),
@@ -83,6 +87,7 @@ impl Resource {
             Self::Model => "Model",
             Self::Group => "ModelPackageGroup",
             Self::Package => "ModelPackage",
+            Self::Card => "ModelCard",
             Self::Pipeline => "Pipeline",
             Self::Execution => "PipelineExecution",
             Self::Tuning => tuning::NOUN,
@@ -247,6 +252,11 @@ impl<'a> Search<'a> {
             Resource::Experiment => {
                 let all = catalog.all().map(|(name, it)| documents::document(caller, name, it));
                 let all = all.map(|document| self.named(document)).collect();
+                return self.offer(all).await;
+            }
+            Resource::Card => {
+                let all = cards::searched(api, caller).await?;
+                let all = all.into_iter().map(|document| self.named(document)).collect();
                 return self.offer(all).await;
             }
             Resource::Trial => return self.offer_trials().await,

@@ -76,6 +76,7 @@ VALID = {
     "EvaluationPeriod": 1,
     "ModelPackageArn": "arn:aws:sagemaker:us-east-1:000000000000:model-package/missing/1",
     "PipelineExecutionArn": "arn:aws:sagemaker:us-east-1:000000000000:pipeline/a/execution/missing",
+    "ModelCardExportJobArn": "arn:aws:sagemaker:us-east-1:000000000000:model-card/missing/export-job/a",
     "ClientRequestToken": "t" * 32,
     "CallbackToken": "missing123",
     "ArtifactArn": "arn:aws:sagemaker:us-east-1:000000000000:artifact/missing",
@@ -92,7 +93,7 @@ for operation in AVAILABLE:
     required = MODEL["shapes"][reference["shape"]].get("required")
     if required and (operation in ("CreateEndpoint", "CreateTrial") or not operation.startswith(("Create", "Search", "BatchDescribe"))):
         error = INVALID, "Requested resource not found" if operation.endswith(("Job", "Tags")) else "Could not find"
-        if re.search("Experiment|Trial|Artifact|Association", operation):
+        if re.search("Experiment|Trial|Artifact|Association|ModelCard", operation):
             error = "ResourceNotFound", "'missing' does not exist"
         if re.search("Recommendations|Pipeline|Tuning|Context", operation):
             error = "ResourceNotFound", "missing"

@@ -19,7 +19,8 @@ const COSTLY: [&str; 8] = [
     "TrialComponentSummaries",
 ];
 /// The names whose case does not count, besides those of resources.
-const NAMES: [&str; 4] = ["ExperimentName", "TrialName", "TrialComponentName", "TrainingJobName"];
+const NAMES: [&str; 5] =
+    ["ExperimentName", "ModelCardName", "TrialName", "TrialComponentName", "TrainingJobName"];
 
 /// One step into a document. It is taken in every element of a list.
 #[derive(Clone, Debug, PartialEq)]
