@@ -5,6 +5,7 @@
 
 mod ask;
 mod cut;
+mod ids;
 mod input;
 mod records;
 mod rows;

@@ -47,10 +47,7 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
     let (input, output) = (&request["TransformInput"], &request["TransformOutput"]);
     let (source, processing) = (&input["DataSource"]["S3DataSource"], &request["DataProcessing"]);
     let kind = text(source, "S3DataType");
-    values::refuse(&[
-        (kind, !["S3Prefix", "ManifestFile"].contains(&kind)),
-        ("GenerateInferenceId", request["DataCaptureConfig"]["GenerateInferenceId"] == true),
-    ])?;
+    values::refuse(&[(kind, !["S3Prefix", "ManifestFile"].contains(&kind))])?;
     let filter = |member: &str| {
         let path = Some(text(processing, member)).filter(|path| !["", "$"].contains(&path.trim()));
         let wrong = |problem| ApiError::validation(format!("DataProcessing.{member}: {problem}"));
@@ -80,7 +77,7 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
         joins: processing["JoinSource"] == "Input",
         output_filter: filter("OutputFilter")?,
         assemble: (output["AssembleWith"] == "Line").then_some(Assemble::Line),
-        adds_ids: false,
+        adds_ids: request["DataCaptureConfig"]["GenerateInferenceId"] == true,
     };
     let model = models::version(api, caller, text(request, "ModelName")).await?.to_string();
     let mut channels = Channels::default();

@@ -13,7 +13,7 @@ from typing import Any
 
 from .. import table as reader
 from ..files import Refusal, files_in, shown
-from . import datasets, dates, payloads
+from . import batches, datasets, dates, payloads
 from .answers import SAMPLE, Meaning
 from .job import Job, Json
 from .payloads import Row
@@ -87,7 +87,8 @@ def rows_of(
 
 
 def requests(job: Job, files: Sequence[Path]) -> Iterator[Request]:
-    for record, where in datasets.documents(job, files):
+    read = batches.as_captured if job.get("dataset_has_ids") else datasets.documents
+    for record, where in read(job, files):
         if not isinstance(record, dict) or not isinstance(record.get("captureData"), dict):
             job.skip("the line has no `captureData`", where)
             continue

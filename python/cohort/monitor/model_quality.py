@@ -112,7 +112,7 @@ def read(job: Job, source: Path, rules: Json) -> tuple[Table, Meaning, Json | No
     db, files = job.database, files_in(source)
     form, truth = datasets.format_of(job, files), job.get("ground_truth_attribute")
     guess, score = job.get("inference_attribute"), job.get("probability_attribute")
-    if form.kind == "capture":
+    if form.kind == "capture" or job.get("dataset_has_ids"):
         meaning = Meaning.of(job, rules)
 
         def merged() -> Iterator[dict[str, Cell]]:

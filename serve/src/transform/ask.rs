@@ -101,6 +101,10 @@ impl Asker {
                     Err(text) => Fault { text, may_pass: false, has_cause: true },
                 }
             }
+            Ok(answer) if batch.adds_ids => {
+                let answers = answer.records().map_err(|text| format!("{place}: {text}"))?;
+                return group.lines(batch, &answers, false);
+            }
             Ok(answer) => {
                 if group.format.split == Split::Line
                     && has_lines(&answer)

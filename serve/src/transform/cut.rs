@@ -171,6 +171,7 @@ fn cut(
             }
         });
     }
+    format.ids = stored.work.saved.ids.as_ref().map(|ids| ids.of_file(&file.id()));
     let format = Arc::new(format);
     let mut cutter = Cutter {
         file: (at, file),
@@ -261,7 +262,8 @@ impl Cutter<'_> {
     /// Returns whether to continue.
     fn end_group(&mut self, is_last: bool) -> bool {
         let ((at, file), next) = (self.file, Group::new(&self.group.format, false));
-        let group = Group { is_last, ..std::mem::replace(&mut self.group, next) };
+        let group =
+            Group { is_last, before: self.total, ..std::mem::replace(&mut self.group, next) };
         let piece = &mut self.piece;
         self.total += group.records.len() as u64;
         piece.records += group.records.len() as u64;

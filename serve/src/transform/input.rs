@@ -6,6 +6,7 @@ use api::spec::transform::{Batch, Split};
 use flate2::read::MultiGzDecoder;
 use sniff::{Decoded, Source};
 
+use super::ids::Ids;
 use super::records::Records;
 use crate::content::media_type;
 
@@ -62,6 +63,8 @@ pub(super) struct Format {
     pub(super) names: Option<String>,
     /// Whether the model gets clean cells, and their header if it knows names.
     pub(super) clean: Option<Option<String>>,
+    /// Present if the records of the output get ids.
+    pub(super) ids: Option<Ids>,
 }
 
 impl Format {
@@ -111,6 +114,7 @@ impl Format {
             records: if is_one || split == Split::None { 1 } else { records as usize },
             names: None,
             clean: None,
+            ids: None,
         })
     }
 
@@ -171,7 +175,9 @@ impl Input {
         };
         let is_text = format.syntax != Syntax::Binary
             && matches!(format.split, Split::Line | Split::None)
-            && (!is_verbatim || batch.has_filters());
+            && (!is_verbatim
+                || batch.has_filters()
+                || batch.adds_ids && format.split == Split::Line);
         let mut is_converted = false;
         let reader: Box<dyn BufRead> = if is_text && !is_verbatim {
             let mut text = Decoded::new(bytes);

@@ -15,9 +15,12 @@ use api::spec::transform::{Batch, Share};
 use api::{Generation, hex};
 use axum::body::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::{Inputs, Object, Outputs, Store, StoreError, keys, retry};
+
+use super::ids::Ids;
 
 /// Most files. Each process has their names in memory, and each gets a mark.
 const FILES_MAX: usize = 500_000;
@@ -61,13 +64,25 @@ impl File {
         Object { key: self.key.clone(), bytes: self.bytes, etag: self.etag.clone() }
     }
 
-    fn id(&self) -> String {
+    pub(super) fn id(&self) -> String {
         digest(&(&self.name, self.bytes, &self.etag))
     }
 }
 
 fn digest(value: &impl Serialize) -> String {
     hex(&Sha256::digest(serde_json::to_vec(value).unwrap_or_default())[..16])
+}
+
+/// The value of the first process that offers one for this key.
+async fn first<T: Serialize + DeserializeOwned>(
+    store: &Store,
+    key: &str,
+    own: T,
+) -> Result<T, StoreError> {
+    let wrong = |error: serde_json::Error| StoreError::corrupt(key, error.to_string());
+    let own = Bytes::from(serde_json::to_vec(&own).map_err(wrong)?);
+    retry(store.patience, || store.put_if_absent(key, own.clone())).await?;
+    serde_json::from_slice(&retry(store.patience, || store.get(key)).await?).map_err(wrong)
 }
 
 /// What is to be done. All processes of a generation have the same.
@@ -92,6 +107,8 @@ pub(super) struct Piece {
 /// The data, the output, and the folder in the store.
 pub(super) struct Saved {
     pub(super) inputs: Inputs,
+    /// Those that the first process has chosen, if the output gets ids.
+    pub(super) ids: Option<Ids>,
     outputs: Outputs,
     /// The name of the only output, if the user has chosen it.
     only: Option<String>,
@@ -148,7 +165,11 @@ impl Saved {
             saved: BTreeSet::new(),
         };
         let (only, files) = (only.map(|(_, name)| name.to_owned()), listed.into_iter().map(file));
-        Ok((Self { inputs, outputs, only, store, root, generation }, files.collect()))
+        let ids = match batch.adds_ids {
+            true => Some(first(&store, &format!("{root}/ids.json"), Ids::new()).await?),
+            false => None,
+        };
+        Ok((Self { inputs, ids, outputs, only, store, root, generation }, files.collect()))
     }
 
     /// Adds what is saved to a plan. Of several processes, the first decides: the others may see other files.
@@ -177,11 +198,7 @@ impl Saved {
         if instances == 1 {
             return Ok(plan);
         }
-        let key = format!("{}/plan-{}.json", self.root, self.generation.0);
-        let wrong = |error: serde_json::Error| StoreError::corrupt(&key, error.to_string());
-        let own = Bytes::from(serde_json::to_vec(&plan).map_err(wrong)?);
-        retry(store.patience, || store.put_if_absent(&key, own.clone())).await?;
-        serde_json::from_slice(&retry(store.patience, || store.get(&key)).await?).map_err(wrong)
+        first(store, &format!("{}/plan-{}.json", self.root, self.generation.0), plan).await
     }
 
     fn output_of(&self, file: &File) -> String {

@@ -9,6 +9,7 @@ use api::spec::transform::{Assemble, Batch, Header, Split};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::ids;
 use super::input::{Format, Syntax};
 use super::table::{self, Columns};
 use crate::content::media_type;
@@ -26,6 +27,8 @@ pub(super) struct Group {
     pub(super) records: Vec<(usize, u64)>,
     /// What a model with a layout gets of each.
     pub(super) clean: Vec<String>,
+    /// The number of records before them in their file.
+    pub(super) before: u64,
     /// Whether they are the first of their file.
     pub(super) is_first: bool,
     /// Whether they are the last.
@@ -43,6 +46,18 @@ pub(super) struct Answer {
 type Answers<'a> = (Syntax, Vec<&'a str>);
 
 impl Answer {
+    /// Its own records, however many the request had: rows of CSV, lines, or one document of JSON.
+    pub(super) fn records(&self) -> Result<Answers<'_>, String> {
+        let text = str::from_utf8(&self.body).unwrap_or_default().trim_end_matches(['\r', '\n']);
+        let records = match Syntax::of(&self.content_type) {
+            _ if text.is_empty() => 0,
+            _ if serde_json::from_str::<&RawValue>(text).is_ok() => 1,
+            Syntax::Csv => table::rows(text).count(),
+            _ => text.lines().count(),
+        };
+        self.split(records, true)
+    }
+
     /// Takes it apart. An error unless there is one answer for each of so many records. `is_alone`: requests never have
     /// more than one, so a list is one answer.
     pub(super) fn split(&self, records: usize, is_alone: bool) -> Result<Answers<'_>, String> {
@@ -182,14 +197,15 @@ fn select(filter: Option<&JsonPath>, json: &str) -> Result<String, String> {
 /// Whether an answer is taken apart, and must have a part for each record.
 pub(super) fn is_counted(batch: &Batch, format: &Format) -> bool {
     let is_lines = batch.assemble != Some(Assemble::None) && format.split != Split::None;
-    batch.joins || batch.output_filter.is_some() || is_lines && !batch.is_verbatim
+    let has_ids = batch.adds_ids && format.split != Split::None;
+    batch.joins || batch.output_filter.is_some() || has_ids || is_lines && !batch.is_verbatim
 }
 
 impl Group {
     /// One without records.
     pub(super) fn new(format: &Arc<Format>, is_first: bool) -> Self {
-        let (bytes, records, clean) = Default::default();
-        Self { format: Arc::clone(format), bytes, records, clean, is_first, is_last: false }
+        let (bytes, records, clean, before) = Default::default();
+        Self { format: Arc::clone(format), bytes, records, clean, before, is_first, is_last: false }
     }
 
     /// Whether it is one empty text.
@@ -291,6 +307,9 @@ impl Group {
         let (mut columns, mut text) = (Columns::new(filter, names.as_deref()), String::new());
         if let Some(names) = names.as_ref().filter(|_| self.is_first) {
             columns.write(names, &mut text).map_err(self.blame(0))?;
+            if self.format.ids.is_some() {
+                text += &format!(",{}", ids::NAMES.join(","));
+            }
             text.push('\n');
         }
         let wants_csv = is_table && !batch.is_verbatim && batch.accept.is_none();
@@ -313,6 +332,18 @@ impl Group {
                 columns.write(answer, &mut text)
             };
             written.map_err(self.blame(at))?;
+            if let Some(ids) = &self.format.ids {
+                let record = text.split_off(begin);
+                let syntax = match syntax {
+                    _ if batch.joins => self.format.syntax,
+                    Syntax::Json if wants_csv && !record.starts_with('{') => Syntax::Csv,
+                    Syntax::Csv | Syntax::Json => *syntax,
+                    // Many servers do not name the type of their answers.
+                    _ => Syntax::of(batch.accept.as_deref().unwrap_or_default()),
+                };
+                let number = self.before + at as u64;
+                text += &ids.add(number, syntax, &record).map_err(self.blame(at))?;
+            }
             // Readers of CSV skip a blank line.
             text += if is_table && text.len() == begin { "\"\"\n" } else { "\n" };
         }

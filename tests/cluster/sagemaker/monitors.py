@@ -127,6 +127,59 @@ schedule("Batch", {"BatchTransformInput": source | place}, ScheduleExpression="N
 until(lambda: ended("Batch", 1))
 same(cluster("monitor", "report", "batch")[0]["status"]["findings"]["metrics"], {"lines": 2})
 
+# A transform that fails and continues repeats its ids, by which labels find its records.
+put("rows/a", "".join(f"{n},{n % 4 == 0:d}\n" for n in range(40)))
+put("rows/b", "short\n")
+rows = {"DataSource": {"S3DataSource": {"S3DataType": "S3Prefix", "S3Uri": "s3://mine/rows/"}}}
+sagemaker.create_transform_job(
+    TransformJobName="ids",
+    ModelName="m",
+    BatchStrategy="SingleRecord",
+    TransformInput=rows | {"ContentType": "text/csv", "SplitType": "Line"},
+    TransformOutput={"S3OutputPath": "s3://mine/ids", "Accept": "text/csv"},
+    TransformResources={"InstanceType": "ml.m5.large", "InstanceCount": 1},
+    DataProcessing={"InputFilter": "$[1]", "JoinSource": "Input"},
+    DataCaptureConfig={"DestinationS3Uri": "s3://mine/with-ids", "GenerateInferenceId": True},
+)
+state = lambda: sagemaker.describe_transform_job(TransformJobName="ids")["TransformJobStatus"]
+until(lambda: state() != "InProgress")
+same(state(), "Failed")
+before = get("ids/a.out")
+s3.delete_object(Bucket="mine", Key="ids/a.out")
+put("rows/b", "40,1\n")
+cluster("resume", "ids", "--follow")
+same(get("ids/a.out"), before)
+labels = [
+    {"groundTruthData": {"data": it[1], "encoding": "CSV"}, "eventMetadata": {"eventId": it[-2]}}
+    for it in (line.split(",") for line in reversed(before.decode().split()))
+]
+put(time.strftime("truth/%Y/%m/%d/%H/1.jsonl", time.gmtime()), "\n".join(map(json.dumps, labels)))
+limits = {"accuracy": {"threshold": 0.9, "comparison_operator": "LessThanThreshold"}}
+put("limits.json", json.dumps({"version": 0, "binary_classification_constraints": limits}))
+source |= {"DataCapturedDestinationS3Uri": "s3://mine/with-ids", "InferenceAttribute": "2"}
+sagemaker.create_model_quality_job_definition(
+    JobDefinitionName="Right",
+    ModelQualityAppSpecification={"ImageUri": ANALYZER, "ProblemType": "BinaryClassification"},
+    ModelQualityBaselineConfig={"ConstraintsResource": {"S3Uri": "s3://mine/limits.json"}},
+    ModelQualityJobInput={
+        "BatchTransformInput": source | place,
+        "GroundTruthS3Input": {"S3Uri": "s3://mine/truth"},
+    },
+    ModelQualityJobOutputConfig={"MonitoringOutputs": [{"S3Output": output}]},
+    JobResources={"ClusterConfig": instances(1)},
+    RoleArn=ROLE,
+)
+config = {"MonitoringJobDefinitionName": "Right", "MonitoringType": "ModelQuality"}
+config |= {"ScheduleConfig": {"ScheduleExpression": "NOW", **once}}
+until(lambda: state() != "InProgress")
+sagemaker.create_monitoring_schedule(
+    MonitoringScheduleName="Right", MonitoringScheduleConfig=config
+)
+[run] = until(lambda: ended("Right", 1))
+same(run.get("FailureReason", run["MonitoringExecutionStatus"]), "CompletedWithViolations")
+found = cluster("monitor", "report", "right")[0]["status"]["findings"]
+same((found["rows"], found["metrics"]["accuracy"]), (40, 0.25))
+
 second, first = until(lambda: ended("Own", 2))
 same(first["MonitoringExecutionStatus"], "CompletedWithViolations")
 job = sagemaker.describe_processing_job(ProcessingJobName=first["ProcessingJobArn"].split("/")[1])

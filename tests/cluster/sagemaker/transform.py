@@ -5,6 +5,9 @@ import gzip
 import json
 import struct
 import sys
+import time
+import uuid
+from datetime import datetime
 
 import boto3
 from botocore.exceptions import WaiterError
@@ -48,6 +51,11 @@ put("slow", b"a\nhang\n")
 join = {"JoinSource": "Input", "InputFilter": "$.x", "OutputFilter": "$['id','SageMakerOutput']"}
 limits = {"InvocationsTimeoutInSeconds": 1, "InvocationsMaxRetries": 1}
 arn = start("Large", "rows", {"CompressionType": "Gzip"}, count=2, **MULTI)
+ids = {"DataCaptureConfig": {"DestinationS3Uri": "s3://mine/seen", "GenerateInferenceId": True}}
+put("twins/1", b"a,b\n\na,b\n" * 300)
+put("twins/2", b"a,b\n")
+start("ids", "twins", out={"Accept": "text/csv"}, count=2, **ids)
+start("document", "json", {"SplitType": "None"}, {"Accept": "application/json"}, **ids)
 start("single", "lines", out={"AssembleWith": "Line"}, **MARKS)
 start("whole", "manifest", {"SplitType": "None"}, kind="ManifestFile", **MARKS)
 start("framed", "frames", {"SplitType": "RecordIO"}, **MARKS)
@@ -67,6 +75,15 @@ for name, key, expected in [
 ]:
     same(end(name), "Completed")
     same(get(f"{name}/{key}.out"), expected)
+same([end("ids"), end("document")], ["Completed"] * 2)
+found = [it.split(",") for it in (get("ids/1.out") + get("ids/2.out")).decode().splitlines()]
+[(*cells, started)] = {(*it[:2], *it[3:]) for it in found}
+same(cells, ["a", "b"])
+assert abs(datetime.strptime(started, "%Y-%m-%dT%H:%M:%S%z").timestamp() - time.time()) < 3600
+document = json.loads(get("document/json.out"))
+same(list(document), ["id", "x", "SageMakerInferenceId", "SageMakerInferenceTime"])
+keys = {it[2] for it in found} | {document["SageMakerInferenceId"]}
+same([uuid.UUID(it).version for it in keys], [4] * 602)
 same(end("stopped"), "Stopped")
 assert "`slow`, line 2: the model has not answered within 1s" in end("hangs"), end("hangs")
 

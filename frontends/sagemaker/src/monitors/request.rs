@@ -94,13 +94,21 @@ impl<'a> Job<'a> {
         if has_labels && !self.input["GroundTruthS3Input"]["S3Uri"].is_string() {
             return Err(ApiError::validation("GroundTruthS3Input needs an S3Uri"));
         }
+        let labels_batches = has_labels && source["EndpointName"].is_null();
         values::refuse(&[
             ("the S3InputMode Pipe", source["S3InputMode"] == "Pipe"),
             (
-                "ground truth for a BatchTransformInput",
-                has_labels && source["EndpointName"].is_null(),
+                "a bias monitor for a BatchTransformInput",
+                labels_batches && self.subject != Subject::Quality,
             ),
         ])?;
+        let is_told =
+            ["InferenceAttribute", "ProbabilityAttribute"].iter().any(|it| source[*it].is_string());
+        if labels_batches && !is_told {
+            return Err(ApiError::validation(
+                "the output of a transform can contain its input: name the prediction with InferenceAttribute or ProbabilityAttribute",
+            ));
+        }
         offsets(source, ["StartTimeOffset", "EndTimeOffset"]).map(|_| source)
     }
 }
@@ -228,6 +236,7 @@ async fn command(
         "analysis_type": (job.subject == Subject::Quality).then_some("MODEL_QUALITY"),
         "problem_type": app["ProblemType"],
         "ground_truth_source": has_labels.then(|| format!("{ROOT}/groundtruth")),
+        "dataset_has_ids": (is_ours && has_labels && source["EndpointName"].is_null()).then_some("true"),
         "allow_no_data": is_ours.then_some("true"),
     }));
     for (member, variable) in ATTRIBUTES.into_iter().filter(|(it, _)| !source[it].is_null()) {
