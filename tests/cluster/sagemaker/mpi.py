@@ -26,6 +26,8 @@ if world.rank == 0:
     print("total:", total)
     Path("/opt/ml/model/model.json").write_text(json.dumps([total, seen, sys.argv[1:]]))
 """
+# With it, the SDK sends the metrics of an isolated job to MLflow, which is not installed.
+os.environ.pop("MLFLOW_TRACKING_URI", None)
 folder = tempfile.TemporaryDirectory()
 script = Path(folder.name, "train.py")
 script.write_text(SCRIPT)
