@@ -50,6 +50,7 @@ folder.mkdir()
 cluster("project", "add", "vision", "--folder", str(folder))
 cluster("user", "add", "eve", "--role", "vision=member")
 key = cluster("key", "create", "--user", "eve")[-1]["key"]
+cluster("user", "add", "ada", "--administrator")
 cluster("roles", "on")
 words = ["run", "--name", "logs", "-e", GUARD, "-e", f"MLFLOW_TRACKING_URI={arn}", "--"]
 is_job = "assert run.info.run_id.startswith('logs'), run"
