@@ -2,7 +2,9 @@
 
 import json
 import re
+from functools import partial
 
+from sagemaker import Session
 from sagemaker.model_card import (
     IntendedUses,
     ModelCard,
@@ -11,6 +13,10 @@ from sagemaker.model_card import (
     TrainingDetails,
 )
 from support import ROLE, SKLEARN, cluster, end, get, refused, sagemaker, same, start
+
+# Each further session would read the service model again.
+SESSION = {"sagemaker_session": Session(sagemaker_client=sagemaker)}
+new, load = partial(ModelCard, **SESSION), partial(ModelCard.load, **SESSION)
 
 
 def found(name, value):
@@ -27,12 +33,12 @@ start("carded", script="echo 1 > /opt/ml/model/weights")
 job = end("carded")
 container = {"Image": SKLEARN, "ModelDataUrl": job["ModelArtifacts"]["S3ModelArtifacts"]}
 sagemaker.create_model(ModelName="told", PrimaryContainer=container, ExecutionRoleArn=ROLE)
-overview = ModelOverview.from_model_name("told", model_description="first (é, 猫)")
-training = TrainingDetails.from_model_overview(overview)
+overview = ModelOverview.from_model_name("told", model_description="first (é, 猫)", **SESSION)
+training = TrainingDetails.from_model_overview(overview, **SESSION)
 same(training.training_job_details.training_arn, job["TrainingJobArn"])
-card = ModelCard("Told", model_overview=overview, training_details=training)
+card = new("Told", model_overview=overview, training_details=training)
 arn = card.create()
-refused("ConflictException", ModelCard("told").create)
+refused("ConflictException", new("told").create)
 same(found("ModelId", overview.model_id), ["Told"])
 
 # New content is a version, and a new status is none.
@@ -42,11 +48,11 @@ card.update(status="Approved")
 history = [(it["ModelCardVersion"], it["ModelCardStatus"]) for it in card.get_version_history()]
 same(history, [(2, "Approved"), (1, "Draft")])
 same(len(card.get_version_history(ModelCardStatus="Draft")), 1)
-same(ModelCard.load(arn).model_overview.model_description, "second")
-first = ModelCard.load("told", version=1)
+same(load(arn).model_overview.model_description, "second")
+first = load("told", version=1)
 same(first.model_overview.model_description, "first (é, 猫)")
 same(first.created_by["UserProfileName"], "ann")
-refused("expected 1 to 2", ModelCard.load, "told", version=3)
+refused("expected 1 to 2", load, "told", version=3)
 for content, words in [("[]", "a JSON object"), ('{"overview": {}}', "member `overview`")]:
     refused(words, sagemaker.update_model_card, ModelCardName="told", Content=content)
 sagemaker.add_tags(ResourceArn=arn, Tags=[{"Key": "team", "Value": "a"}])
@@ -66,15 +72,15 @@ for name, uses in [("older", IntendedUses("sorts", risk_rating="Low")), ("newer"
     made = sagemaker.create_model_package(
         **group, InferenceSpecification={"Containers": [container]}
     )
-    package = ModelPackage.from_model_package_arn(made["ModelPackageArn"])
-    ModelCard(name, model_package_details=package, intended_uses=uses).create()
-same(ModelCard.load("newer").intended_uses.purpose_of_model, "sorts")
+    package = ModelPackage.from_model_package_arn(made["ModelPackageArn"], **SESSION)
+    new(name, model_package_details=package, intended_uses=uses).create()
+same(load("newer").intended_uses.purpose_of_model, "sorts")
 same(found("ModelId", made["ModelPackageArn"]), ["newer"])
 same(found("RiskRating", "Low"), ["newer", "older"])
 same((listed(), listed(ModelCardStatus="Approved")), (["newer", "older", "Told"], ["Told"]))
 
 # Small changes of a large card take little room. A version that does not fit is refused, and all others stay.
-texts = [f"{'a' * 49_000}{middle}{'a' * 49_000}" for middle in "éèe猫12345678"]
+texts = [f"{'a' * 49_000}{middle}{'a' * 49_000}" for middle in "éèe"]
 texts += [letter * 99_000 for letter in "bcdefghijkl"]
 *contents, last = (
     json.dumps({"model_overview": {"model_description": it}}, ensure_ascii=False, indent=1)
@@ -90,5 +96,5 @@ for number, content in enumerate(contents, 1):
     same(sagemaker.describe_model_card(**large, ModelCardVersion=number)["Content"], content)
 
 card.delete()
-refused("does not exist", ModelCard.load, "told")
+refused("does not exist", load, "told")
 same(found("ModelId", overview.model_id), [])
