@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 from botocore.exceptions import WaiterError
+from sagemaker import Session
 from sagemaker.inputs import TrainingInput
 from sagemaker.tensorflow import TensorFlow
 from support import ROLE, SKLEARN, get, put, refused, sagemaker, same
@@ -34,6 +35,7 @@ script.write_text(SCRIPT)
 put("numbers/a", "1")
 put("numbers/b", "10")
 MPI = Path(os.environ["COHORT_TEST_MPI"])
+session = Session()
 WITH_MPI = {"PATH": f"{MPI}/bin:{os.environ['PATH']}", "LD_LIBRARY_PATH": f"{MPI}/lib"}
 
 
@@ -41,6 +43,7 @@ def fit(name, environment=None, image=SKLEARN, **mpi):
     TensorFlow(
         entry_point=str(script),
         role=ROLE,
+        sagemaker_session=session,
         image_uri=image,
         instance_count=2,
         instance_type="ml.m5.large",
@@ -74,6 +77,13 @@ with tarfile.open(fileobj=io.BytesIO(get("out/sum/output/model.tar.gz"))) as arc
     model = json.load(archive.extractfile("model.json"))
 seen = [[f"algo-{host}", local, "7", "WARN"] for host in "12" for local in "01"]
 same(model, [22, seen, ["--rate", "0.5"]])
+
+script.write_text("""from mpi4py.MPI import COMM_WORLD as world
+if world.rank == 1: raise ValueError(f"one of {world.size}")
+world.barrier()""")
+fit("fails", WITH_MPI)
+reason = ended("fails")["FailureReason"]
+assert reason.endswith(": ValueError: one of 2"), reason
 
 if not shutil.which("mpirun"):
     fit("without")

@@ -20,6 +20,8 @@ pub(crate) struct LastError {
     line: Option<(String, Instant)>,
     /// Whether standard output has continued long after the line.
     is_outdated: bool,
+    /// Whether it is the exception of a process of `mpirun`, which then writes much about the abort.
+    is_of_mpi: bool,
 }
 
 impl LastError {
@@ -29,8 +31,14 @@ impl LastError {
             return;
         }
         let text = plain(text);
-        if !text.trim().is_empty() && !is_appendix(&text) && !tells_start(&text) {
-            *self = Self { line: Some((text.into_owned(), now)), is_outdated: false };
+        let untagged = without_mpi_tag(&text);
+        let is_of_mpi = untagged.is_some_and(is_exception);
+        if self.is_of_mpi && !is_of_mpi && !self.is_old(now) {
+            return;
+        }
+        let text = untagged.unwrap_or(&*text);
+        if !text.trim().is_empty() && !is_appendix(text) && !tells_start(text) {
+            *self = Self { line: Some((text.to_owned(), now)), is_outdated: false, is_of_mpi };
         }
     }
 
@@ -55,6 +63,17 @@ impl LastError {
         };
         self.line.filter(|_| explains).map(|(line, _)| line)
     }
+}
+
+/// What follows the tag of `mpirun --tag-output`, such as `[1,0]<stderr>:`.
+fn without_mpi_tag(line: &str) -> Option<&str> {
+    Some(line.strip_prefix('[')?.split_once("]<stderr>:")?.1.trim_start())
+}
+
+/// Whether a line looks like the last one of Python's traceback.
+fn is_exception(line: &str) -> bool {
+    let name = line.split(':').next().unwrap_or_default();
+    !name.contains(' ') && (name.ends_with("Error") || name.ends_with("Exception"))
 }
 
 /// Whether a line only says how a Python program was started.
