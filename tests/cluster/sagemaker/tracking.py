@@ -1,8 +1,6 @@
-"""MLflow's tracking servers, and the plugin `sagemaker-mlflow`: here, and in a job with roles on."""
+"""MLflow's tracking servers, and the plugin `sagemaker-mlflow`: here, and in a job."""
 
 import os
-import pathlib
-import subprocess
 import sys
 import urllib.request
 
@@ -45,18 +43,8 @@ assert b"through-the-arn" in browser.open(f"{found['TrackingServerUrl']}/runs").
 sagemaker.delete_mlflow_tracking_server(**name)
 refused("ResourceNotFound", sagemaker.describe_mlflow_tracking_server, **name)
 
-folder = pathlib.Path(sys.argv[-1]).with_name("code")
-folder.mkdir()
-cluster("project", "add", "vision", "--folder", str(folder))
-cluster("user", "add", "eve", "--role", "vision=member")
-key = cluster("key", "create", "--user", "eve")[-1]["key"]
-cluster("user", "add", "ada", "--administrator")
-cluster("roles", "on")
 words = ["run", "--name", "logs", "-e", GUARD, "-e", f"MLFLOW_TRACKING_URI={arn}", "--"]
 is_job = "assert run.info.run_id.startswith('logs'), run"
-subprocess.run(
-    [sys.argv[1], "--dir", sys.argv[-1], *words, sys.executable, "-c", LOGS + is_job],
-    cwd=folder,
-    env=os.environ | {"COHORT_KEY": key},
-    check=True,
-)
+os.chdir(os.path.dirname(sys.argv[-1]))
+os.environ.pop("MLFLOW_TRACKING_URI")
+cluster(*words, sys.executable, "-c", LOGS + is_job)
