@@ -671,7 +671,7 @@ impl Stage {
             has_rank_sockets: !words.pairs.contains_key("release"),
             level: match words.pairs.contains_key("release") {
                 true => 0,
-                false => api::spec::command::CommandSpec::LEVEL,
+                false => CommandSpec::LEVEL,
             },
             isolation: api::protocol::tenant::Isolation {
                 can_confine: ["release", "obstacle"]

@@ -353,7 +353,7 @@ pub fn hello(name: &str, slots: u32) -> WorkerHello {
         holds_points: true,
         takes_secrets: true,
         has_rank_sockets: true,
-        level: api::spec::command::CommandSpec::LEVEL,
+        level: CommandSpec::LEVEL,
         isolation: api::protocol::tenant::Isolation { can_confine: true, ..Default::default() },
         saving: Vec::new(),
         cluster_id: "cohort".into(),
