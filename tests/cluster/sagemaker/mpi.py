@@ -9,10 +9,9 @@ import tempfile
 from pathlib import Path
 
 from botocore.exceptions import WaiterError
-from sagemaker import Session
 from sagemaker.inputs import TrainingInput
 from sagemaker.tensorflow import TensorFlow
-from support import ROLE, SKLEARN, get, put, refused, sagemaker, same
+from support import ROLE, SKLEARN, get, put, refused, sagemaker, same, start
 
 SCRIPT = """
 import json, os, sys
@@ -20,6 +19,10 @@ from pathlib import Path
 from mpi4py import MPI
 
 world, own = MPI.COMM_WORLD, os.environ
+if "FAILS" in own:
+    if world.rank == 1:
+        raise ValueError(f"one of {world.size}")
+    world.barrier()
 [share] = Path("/opt/ml/input/data/training").iterdir()
 total = world.allreduce(int(share.read_text()))
 seen = world.gather([own["SM_CURRENT_HOST"], own["OMPI_COMM_WORLD_LOCAL_RANK"], own["MINE"], own["NCCL_DEBUG"]])
@@ -35,28 +38,7 @@ script.write_text(SCRIPT)
 put("numbers/a", "1")
 put("numbers/b", "10")
 MPI = Path(os.environ["COHORT_TEST_MPI"])
-session = Session()
 WITH_MPI = {"PATH": f"{MPI}/bin:{os.environ['PATH']}", "LD_LIBRARY_PATH": f"{MPI}/lib"}
-
-
-def fit(name, environment=None, image=SKLEARN, **mpi):
-    TensorFlow(
-        entry_point=str(script),
-        role=ROLE,
-        sagemaker_session=session,
-        image_uri=image,
-        instance_count=2,
-        instance_type="ml.m5.large",
-        output_path="s3://mine/out",
-        model_dir=False,
-        hyperparameters={"rate": 0.5},
-        metric_definitions=[{"Name": "total", "Regex": r"total: (\d+)"}],
-        environment=environment,
-        enable_network_isolation=True,
-        distribution={"mpi": {"enabled": True, **mpi}},
-    ).fit(
-        TrainingInput("s3://mine/numbers", distribution="ShardedByS3Key"), job_name=name, wait=False
-    )
 
 
 def ended(name):
@@ -69,7 +51,20 @@ def ended(name):
 
 
 options = "-verbose --NCCL_DEBUG WARN -x MINE=7 -bind-to none"
-fit("sum", WITH_MPI, processes_per_host=2, custom_mpi_options=options)
+TensorFlow(
+    entry_point=str(script),
+    role=ROLE,
+    image_uri=SKLEARN,
+    instance_count=2,
+    instance_type="ml.m5.large",
+    output_path="s3://mine/out",
+    model_dir=False,
+    hyperparameters={"rate": 0.5},
+    metric_definitions=[{"Name": "total", "Regex": r"total: (\d+)"}],
+    environment=WITH_MPI,
+    enable_network_isolation=True,
+    distribution={"mpi": {"enabled": True, "processes_per_host": 2, "custom_mpi_options": options}},
+).fit(TrainingInput("s3://mine/numbers", distribution="ShardedByS3Key"), job_name="sum", wait=False)
 job = ended("sum")
 same((job["TrainingJobStatus"], job.get("FailureReason")), ("Completed", None))
 same([metric["Value"] for metric in job["FinalMetricDataList"]], [22])
@@ -78,18 +73,22 @@ with tarfile.open(fileobj=io.BytesIO(get("out/sum/output/model.tar.gz"))) as arc
 seen = [[f"algo-{host}", local, "7", "WARN"] for host in "12" for local in "01"]
 same(model, [22, seen, ["--rate", "0.5"]])
 
-script.write_text("""from mpi4py.MPI import COMM_WORLD as world
-if world.rank == 1: raise ValueError(f"one of {world.size}")
-world.barrier()""")
-fit("fails", WITH_MPI)
-reason = ended("fails")["FailureReason"]
-assert reason.endswith(": ValueError: one of 2"), reason
 
+def again(name, mpi=None, **more):
+    """The same script with the defaults of MPI. Without the SDK, whose `fit` takes seconds."""
+    given = {key: value for key, value in job["HyperParameters"].items() if "_mpi_" not in key}
+    given |= {f"sagemaker_mpi_{key}": it for key, it in {"enabled": "true", **(mpi or {})}.items()}
+    data = job["InputDataConfig"]
+    start(name, 2, HyperParameters=given, InputDataConfig=data, EnableNetworkIsolation=True, **more)
+    return ended(name)["FailureReason"]
+
+
+reason = again("fails", Environment=WITH_MPI | {"FAILS": "1"})
+assert reason.endswith(": ValueError: one of 2"), reason
 if not shutil.which("mpirun"):
-    fit("without")
-    reason = ended("without")["FailureReason"]
+    reason = again("without")
     assert "needs Open MPI, but this host has no `mpirun`" in reason, reason
 
-refused("is `-1`; expected a number of processes", fit, "no", processes_per_host=-1)
-refused("--NCCL_DEBUG has no value", fit, "no", custom_mpi_options="--NCCL_DEBUG")
-refused("with your own image is not available", fit, "no", image="registry.invalid/mine:1")
+refused("is `-1`; expected a number", again, "no", {"num_of_processes_per_host": "-1"})
+refused("--NCCL_DEBUG has no value", again, "no", {"custom_mpi_options": "--NCCL_DEBUG"})
+refused("with your own image is not available", again, "no", image="registry.invalid/mine:1")
