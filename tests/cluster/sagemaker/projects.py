@@ -165,6 +165,20 @@ def jobs():
     cluster("env", fails_with="need a key")
 
 
+def cards():
+    """Each project has its own names, and exports only to its own buckets."""
+    card, output = {"ModelCardName": "card"}, {"S3OutputPath": "s3://images"}
+    for user, status in [(ann, "Draft"), (eve, "Archived")]:
+        user.sagemaker.create_model_card(**card, Content="{}", ModelCardStatus=status)
+    eve.sagemaker.update_model_card(**card, Content='{"intended_uses": {}}')
+    found = [it.sagemaker.search(Resource="ModelCard")["Results"] for it in (bob, eve)]
+    same([[it["ModelCard"]["ModelCardVersion"] for it in one] for one in found], [[1], [2]])
+    export = card | {"ModelCardExportJobName": "a", "OutputConfig": output}
+    refused(DENIED, eve.sagemaker.create_model_card_export_job, **export)
+    ann.sagemaker.create_model_card_export_job(**export)
+    same(bob.s3.get_object(Bucket="images", Key="card/a.pdf")["Body"].read()[:4], b"%PDF")
+
+
 def endpoint():
     users = (ann, shop, bob, eve, None)
     same(statuses(users, "/endpoints/small/invocations", PROMPT), [200, 200, 403, 403, 401])
@@ -253,5 +267,5 @@ for line in [
     cluster(*line.split())
 ada, ann, bob, eve = map(User, ("ada", "ann", "bob", "eve"))
 shop = User("ann", "--endpoint", "small")
-for part in (buckets, jobs, endpoint, artifacts, logins):
+for part in (buckets, jobs, cards, endpoint, artifacts, logins):
     part()
