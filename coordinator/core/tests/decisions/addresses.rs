@@ -24,10 +24,11 @@ const NAMES: [&str; 12] = [
 ];
 const WORDS: [&str; 4] = ["s3://", "file://", "The address of", "The folder "];
 /// The fields that need no type, and why.
-const EXCEPTIONS: [(&str, &str); 5] = [
+const EXCEPTIONS: [(&str, &str); 6] = [
     ("Import.key Look.folder Leftovers.folder CommandAssignment.outputs", "the leader chooses it"),
     ("FeatureGroupStatus.offline_uri MonitorStatus.reference Gathered.channels", "it is a result"),
     ("Definition.outputs Lookup.outputs", "it is checked with each step"),
+    ("Export.folder", "it is checked when the file is written, and never opened again"),
     ("ProjectSpec.folders", "only administrators set it"),
     ("Answer.outputs ProcessingPaths.outputs", "it is no address of the cluster"),
 ];
