@@ -33,7 +33,8 @@ impl LastError {
         let text = plain(text);
         let untagged = without_mpi_tag(&text);
         let is_of_mpi = untagged.is_some_and(is_exception);
-        if self.is_of_mpi && !is_of_mpi && !self.is_old(now) {
+        // The other processes fail because of the first.
+        if self.is_of_mpi && !self.is_old(now) {
             return;
         }
         let text = untagged.unwrap_or(&*text);
@@ -73,7 +74,10 @@ fn without_mpi_tag(line: &str) -> Option<&str> {
 /// Whether a line looks like the last one of Python's traceback.
 fn is_exception(line: &str) -> bool {
     let name = line.split(':').next().unwrap_or_default();
-    !name.contains(' ') && (name.ends_with("Error") || name.ends_with("Exception"))
+    // Open MPI's own messages have a line `Error: …`.
+    name != "Error"
+        && !name.contains(' ')
+        && (name.ends_with("Error") || name.ends_with("Exception"))
 }
 
 /// Whether a line only says how a Python program was started.
@@ -123,6 +127,17 @@ mod tests {
             }
             assert_eq!(last.reason(ExitStatus::from_raw(1 << 8), now).as_deref(), Some(error));
         }
+    }
+
+    #[test]
+    fn the_first_exception_under_mpirun_is_the_reason() {
+        let (mut last, now) = (LastError::default(), Instant::now());
+        let reset = "  Error: Connection reset by peer (104)";
+        for line in [reset, "ValueError: mine", reset, "mpi4py.MPI.Exception: MPI_ERR_OTHER"] {
+            last.saw(LogStream::Stderr, &format!("[1,0]<stderr>:{line}"), now);
+        }
+        let reason = last.reason(ExitStatus::from_raw(1 << 8), now);
+        assert_eq!(reason.as_deref(), Some("ValueError: mine"));
     }
 
     #[test]
