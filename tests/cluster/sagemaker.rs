@@ -212,6 +212,11 @@ fn model_packages_are_the_versions_of_the_registry() {
 }
 
 #[test]
+fn model_cards_keep_their_versions_and_are_found_and_exported() {
+    check_with("COHORT_TEST_SAGEMAKER", "cards");
+}
+
+#[test]
 fn buckets_have_listings_ranges_parts_checksums_and_presigned_urls() {
     check("buckets");
 }
@@ -285,6 +290,13 @@ fn a_pipeline_of_sagemaker_branches_waits_deploys_and_uses_its_cache() {
 #[test]
 fn a_cached_step_of_sagemaker_sees_addresses_markers_and_the_data_of_its_model() {
     check("cache");
+}
+
+#[test]
+fn the_distribution_mpi_adds_the_shares_of_two_instances() {
+    if python("COHORT_TEST_MPI").is_some() {
+        check_with("COHORT_TEST_SAGEMAKER", "mpi");
+    }
 }
 
 #[test]
@@ -497,6 +509,10 @@ fn version_3_of_the_sdk_trains_and_serves() {
     for expected in ["/output/model.tar.gz", "prediction ['setosa']"] {
         assert!(trained.stdout.contains(expected), "{trained:?}");
     }
+    // This SDK comes with MLflow and AWS's plugin for it.
+    let script = repository("tests/cluster/sagemaker/tracking.py");
+    let [script, folder] = [&*script, dir].map(|path| path.to_str().expect("UTF-8"));
+    client(&python, dir, &[script, env!("CARGO_BIN_EXE_cluster"), folder]).expect_code(0);
 }
 
 /// XGBoost as SageMaker's own algorithm on two instances, and the same with a script that uses the library.

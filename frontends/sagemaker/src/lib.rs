@@ -26,6 +26,7 @@ mod model;
 mod operations;
 mod packages;
 mod prepare;
+mod recommended;
 mod rerun;
 mod resources;
 mod rights;
@@ -83,6 +84,7 @@ macro_rules! kinds {
 
 kinds! {
     mod automl: automl::tagged;
+    mod cards: cards::CARD.tagged;
     mod compilation: compilation::JOB.tagged;
     mod configs: configs::tagged;
     mod endpoints: endpoints::ENDPOINT.tagged;
@@ -99,6 +101,7 @@ kinds! {
     mod registry: registry::tagged;
     mod search;
     mod tags;
+    mod tracking_servers: tracking_servers::tagged;
     mod training: jobs::tagged;
     mod transform: transform::JOB.tagged;
     mod tuning: tuning::JOB.tagged;

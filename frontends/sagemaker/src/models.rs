@@ -38,7 +38,15 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     match operation {
         "CreateModel" => MODEL.send(call, model(api, caller, request).await?).await,
         "DeleteModel" => delete(api, caller, name).await.map(|()| json!({})),
-        "DescribeModel" => Ok(describe(api, caller, &find(api, caller, name).await?)),
+        "DescribeModel" => {
+            let found = find(api, caller, name).await?;
+            let mut reply = describe(api, caller, &found);
+            // It needs the index, and the other members must not wait for that.
+            let recommended = crate::recommended::deployment(api, &found, &reply).await;
+            reply["DeploymentRecommendation"] =
+                recommended.unwrap_or_else(|_| json!({ "RecommendationStatus": "IN_PROGRESS" }));
+            Ok(reply)
+        }
         _ => list(api, caller, request).await,
     }
 }

@@ -20,6 +20,8 @@ pub(crate) struct LastError {
     line: Option<(String, Instant)>,
     /// Whether standard output has continued long after the line.
     is_outdated: bool,
+    /// Whether it is the exception of a process of `mpirun`, which then writes much about the abort.
+    is_of_mpi: bool,
 }
 
 impl LastError {
@@ -29,8 +31,15 @@ impl LastError {
             return;
         }
         let text = plain(text);
-        if !text.trim().is_empty() && !is_appendix(&text) && !tells_start(&text) {
-            *self = Self { line: Some((text.into_owned(), now)), is_outdated: false };
+        let untagged = without_mpi_tag(&text);
+        let is_of_mpi = untagged.is_some_and(is_exception);
+        // The other processes fail because of the first.
+        if self.is_of_mpi && !self.is_old(now) {
+            return;
+        }
+        let text = untagged.unwrap_or(&*text);
+        if !text.trim().is_empty() && !is_appendix(text) && !tells_start(text) {
+            *self = Self { line: Some((text.to_owned(), now)), is_outdated: false, is_of_mpi };
         }
     }
 
@@ -55,6 +64,20 @@ impl LastError {
         };
         self.line.filter(|_| explains).map(|(line, _)| line)
     }
+}
+
+/// What follows the tag of `mpirun --tag-output`, such as `[1,0]<stderr>:`.
+fn without_mpi_tag(line: &str) -> Option<&str> {
+    Some(line.strip_prefix('[')?.split_once("]<stderr>:")?.1.trim_start())
+}
+
+/// Whether a line looks like the last one of Python's traceback.
+fn is_exception(line: &str) -> bool {
+    let name = line.split(':').next().unwrap_or_default();
+    // Open MPI's own messages have a line `Error: …`.
+    name != "Error"
+        && !name.contains(' ')
+        && (name.ends_with("Error") || name.ends_with("Exception"))
 }
 
 /// Whether a line only says how a Python program was started.
@@ -104,6 +127,17 @@ mod tests {
             }
             assert_eq!(last.reason(ExitStatus::from_raw(1 << 8), now).as_deref(), Some(error));
         }
+    }
+
+    #[test]
+    fn the_first_exception_under_mpirun_is_the_reason() {
+        let (mut last, now) = (LastError::default(), Instant::now());
+        let reset = "  Error: Connection reset by peer (104)";
+        for line in [reset, "ValueError: mine", reset, "mpi4py.MPI.Exception: MPI_ERR_OTHER"] {
+            last.saw(LogStream::Stderr, &format!("[1,0]<stderr>:{line}"), now);
+        }
+        let reason = last.reason(ExitStatus::from_raw(1 << 8), now);
+        assert_eq!(reason.as_deref(), Some("ValueError: mine"));
     }
 
     #[test]
