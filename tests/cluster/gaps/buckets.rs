@@ -1,4 +1,4 @@
-//! A bucket that no project has claimed is nobody's. Workers and tasks get short-lived keys for S3: MinIO issues them, and
+//! No project can read an unclaimed bucket. Workers and tasks get short-lived keys for S3: MinIO issues them, and
 //! enforces their policies.
 
 use std::fs;
