@@ -16,6 +16,7 @@ LIBRARIES = {
     "botocore/session.py": "class Session:\n def create_client(self, _, endpoint_url): return endpoint_url",
     "sagemaker/__init__.py": "",
     "sagemaker/session.py": f"import botocore.session\ndef sts(): return {STS}\ndef get_execution_role(): 1/0",
+    "sagemaker/estimator.py": "import os\ndef forwards(): return bool(os.environ.get('MLFLOW_TRACKING_URI'))",
     "copy/_cohort/__init__.py": "",
     "copy/_cohort/torch/__init__.py": "",
     "copy/_cohort/recover/__init__.py": "def install(): print('installed')",
@@ -84,6 +85,13 @@ def test_nobody_is_asked_for_the_role_and_a_guess_is_told(tmp_path, variables):
 def test_a_job_keeps_the_server_that_it_names_itself(tmp_path, hooks, endpoint, expected):
     code = f"import botocore.session, sagemaker.session as it; print(it.sts(), {STS})"
     assert run(tmp_path, hooks, code, AWS_ENDPOINT_URL=endpoint) == (expected, "")
+
+
+@pytest.mark.parametrize(("server", "expected"), [(CLUSTER, "False"), ("http://other", "True")])
+def test_the_sdk_copies_a_job_only_to_another_server_of_mlflow(tmp_path, server, expected):
+    code = "import sagemaker.estimator as it; print(it.forwards())"
+    variables = {"AWS_ENDPOINT_URL": CLUSTER, "MLFLOW_TRACKING_URI": server}
+    assert run(tmp_path, ["shell"], code, **variables) == ([expected], "")
 
 
 def test_a_job_finds_the_package_and_recovers_only_if_asked(tmp_path):

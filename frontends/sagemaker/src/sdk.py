@@ -105,8 +105,20 @@ def find_artifacts(module):
         repository.resolve_uri = staticmethod(resolve_uri)
 
 
+def forward_no_metrics(module):
+    # With MLflow's address, `fit` waits for a job without a network and copies it to a run. Here the job is a run already.
+    class System(object):
+        def __getattr__(self, name):
+            if name == "environ" and endpoint() and os.environ.get("MLFLOW_TRACKING_URI") == endpoint():
+                return dict(os.environ, MLFLOW_TRACKING_URI="")
+            return getattr(os, name)
+
+    module.os = System()
+
+
 # The modules of versions 2 and 3.
 CHANGES = {
+    "sagemaker.estimator": forward_no_metrics,
     "mlflow.store.artifact.mlflow_artifacts_repo": find_artifacts,
     "sagemaker_mlflow.mlflow_sagemaker_store": track_in_the_cluster,
     "sagemaker_mlflow.mlflow_sagemaker_registry_store": track_in_the_cluster,
