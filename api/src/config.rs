@@ -73,6 +73,10 @@ pub struct ClusterSection {
     /// docs/reference/outside-hosts.md. Set it on every host.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
+    /// File with further entries for the catalogue of pretrained models; see docs/reference/catalogue.md. The same on
+    /// all coordinators, which read it when they start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catalogue: Option<PathBuf>,
 }
 
 /// The folder beside a token's file that keeps the former tokens. Backups need them.
@@ -89,6 +93,7 @@ impl Default for ClusterSection {
             dir: ".cohort".into(),
             token_file: ".cohort/token".into(),
             offline: false,
+            catalogue: None,
         }
     }
 }
