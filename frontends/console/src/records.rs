@@ -49,7 +49,7 @@ const STAGES: [(&str, &[&str]); 7] = [
     ("Keep models", &["model", "model-group", "logged-model", "optimization"]),
     ("Serve", &["endpoint", "transform", "recommendation"]),
     ("Monitor", &["monitor", "analysis", "alarm"]),
-    ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger"]),
+    ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger", "function"]),
     ("Team", &["user", "project", "key", "bucket"]),
 ];
 /// The kinds that the cluster keeps for other records or for SageMaker's API, and those of runs, whose lists fold nothing.

@@ -159,6 +159,7 @@ async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deplo
         limits: serverless::limits(&config),
         config: Some(name.to_owned()),
         variants,
+        pools: Vec::new(),
         limit_seconds,
     })
 }

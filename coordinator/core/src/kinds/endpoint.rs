@@ -4,6 +4,7 @@
 
 mod admit;
 mod asynchronous;
+mod components;
 mod edit;
 mod errors;
 pub(crate) mod migration;
@@ -19,6 +20,7 @@ mod usage;
 
 use api::records::KIND_ENDPOINT;
 
+pub use self::components::{Component, Pool};
 pub use self::errors::Tally;
 pub use self::record::{
     Caution, Change, Deployment, Earlier, Edit, EndpointRecord, EndpointSpec, EndpointStatus, Role,
@@ -43,7 +45,7 @@ pub struct Endpoint;
 impl Kind for Endpoint {
     const NAME: &'static str = KIND_ENDPOINT;
     const COLUMNS: &'static [&'static str] =
-        &["model", "variants", "replicas", "config", "changing", "failure"];
+        &["model", "variants", "replicas", "config", "changing", "failure", "component_of"];
     const FIRST: [&'static str; 2] = [
         "An endpoint serves a model over HTTP. Deploy one from its page, or with:",
         "cluster deploy MODEL",
@@ -78,6 +80,7 @@ impl Kind for Endpoint {
             ("replicas", Some(replicas.into())),
             ("config", status.config.clone().map(Into::into)),
             ("changing", status.change.as_ref().map(|_| true.into())),
+            ("component_of", record.spec.host().map(Into::into)),
             ("failure", status.failure.clone().map(Into::into)),
         ];
         let columns = columns.into_iter().filter_map(|(name, it)| Some((name, it?)));
@@ -86,6 +89,9 @@ impl Kind for Endpoint {
     }
 
     fn reconcile(record: &mut EndpointRecord, view: &View<'_>) -> Plan {
-        reconcile::reconcile(record, view)
+        match record.spec.is_host() {
+            true => components::reconcile(record, view),
+            false => reconcile::reconcile(record, view),
+        }
     }
 }

@@ -71,6 +71,7 @@ kinds! {
     mod alarm: Alarm;
     mod feature_group: FeatureGroup;
     mod flow: Flow;
+    mod function: Function;
     mod notebook: Notebook, Lifecycle;
     mod backup: BackupSchedule;
     mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;

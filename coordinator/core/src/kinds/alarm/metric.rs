@@ -66,6 +66,8 @@ impl Metric {
     pub const HOST: &str = "Host";
     /// The dimension of an endpoint.
     pub const ENDPOINT: &str = "EndpointName";
+    /// That of an inference component, which is an endpoint, too.
+    pub const COMPONENT: &str = "InferenceComponentName";
     /// The dimension of one of its variants.
     pub const VARIANT: &str = "VariantName";
     /// The dimension of the replicas that serve one of its configurations.
@@ -88,7 +90,8 @@ impl Metric {
         let namespace = self.namespace.to_lowercase();
         let own = self.dimension(Self::JOB).map(Owner::Job);
         let own = own.or_else(|| self.dimension(Self::HOST).map(Owner::Host));
-        let own = own.or_else(|| self.dimension(Self::ENDPOINT).map(Owner::Endpoint));
+        let endpoint = self.dimension(Self::COMPONENT).or(self.dimension(Self::ENDPOINT));
+        let own = own.or(endpoint.map(Owner::Endpoint));
         own.filter(|_| namespace.trim_start_matches('/').starts_with("aws/sagemaker"))
             .unwrap_or(Owner::User)
     }
@@ -114,7 +117,8 @@ impl Metric {
         }
         // Otherwise the values of the whole endpoint would pass for those of a part.
         let known = [Self::ENDPOINT, Self::VARIANT, Self::CONFIG];
-        let other = self.dimensions.keys().find(|name| !known.contains(&name.as_str()));
+        let is_known = |name: &str| known.contains(&name) || name == Self::COMPONENT;
+        let other = self.dimensions.keys().find(|name| !is_known(name));
         if let (Owner::Endpoint(_), Some(other)) = (self.owner(), other) {
             let (found, known) = (quoted(other), known.join(", "));
             return Err(format!("endpoints have no dimension {found} here: expected {known}"));

@@ -7,7 +7,7 @@ use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, ReplicasRecord};
 
 use super::record::{Change, Edit, EndpointRecord, Rollout, Variant, VariantSpec, VariantState};
 use super::rollout::{GIVEN_UP, most_replicas};
-use super::{scaling, settings, shadow};
+use super::{components, scaling, settings, shadow};
 use crate::decision::Refusal;
 use crate::kinds::model;
 use crate::kinds::view::View;
@@ -44,6 +44,9 @@ pub(super) fn admit(
     if record.spec.title.as_ref().is_some_and(|title| !full_name::same(title.to_lowercase(), &name))
     {
         return Err(Refusal::Invalid(format!("the title of endpoint `{name}` must be its name")));
+    }
+    if components::admit(record, former, view)? {
+        return Ok(());
     }
     scaling::admit(&mut record.spec, view.now.0).map_err(Refusal::Invalid)?;
     let find = |model: &ModelId| model::find(view.records(), &model.to_string());

@@ -12,7 +12,7 @@ use super::record::{
     Change, Earlier, EndpointRecord, EndpointSpec, EndpointStatus, Variant, VariantSpec,
     VariantState,
 };
-use super::scaling;
+use super::{components, scaling};
 use crate::decision::{Millis, Refusal};
 use crate::kinds::kind::{Action, Plan, RecordOf};
 use crate::kinds::model::{self, Approval, Model, State};
@@ -41,6 +41,7 @@ pub(super) struct Step<'a> {
 pub(super) fn reconcile(record: &mut EndpointRecord, view: &View<'_>) -> Plan {
     let children: Vec<ReplicasRecord> = view.children(KIND_REPLICAS);
     let live = || children.iter().filter(|child| !child.status.phase.is_terminal());
+    let has_lost_host = components::has_lost_host(record, view);
     let status = &mut record.status;
     if record.desired != Desired::Running {
         // The user who stops it gets the record as the answer, so it is not removed at once.
@@ -49,6 +50,16 @@ pub(super) fn reconcile(record: &mut EndpointRecord, view: &View<'_>) -> Plan {
             && live().next().is_none();
         (status.phase, status.reason) = (Phase::Stopping, "finishing open requests".into());
         return Plan { is_over, ..Plan::default() };
+    }
+    if has_lost_host {
+        // The leader only stops the children of what a user has stopped.
+        let running = live().filter(|child| child.status.phase != Phase::Stopping);
+        let stop =
+            |it: &ReplicasRecord| Action::Stop(RecordKey::new(KIND_REPLICAS, it.id.as_str()));
+        let is_over = status.phase == Phase::Stopping && live().next().is_none();
+        (status.phase, status.reason) = (Phase::Stopping, "its endpoint is stopping".into());
+        (status.variants, status.change, status.shadow) = (Vec::new(), None, None);
+        return Plan { actions: running.map(stop).collect(), is_over, ..Plan::default() };
     }
     let mut step = Step { spec: &record.spec, view, children: &children, plan: Plan::default() };
     if let Some(mut change) = status.change.take() {

@@ -10,6 +10,7 @@ use api::spec::serving::Serving;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::components::{Component, Pool};
 use super::errors::Tally;
 use super::scaling::{Count, Policy, Scaling, Trend};
 use super::strategy::Strategy;
@@ -33,6 +34,9 @@ pub struct EndpointSpec {
     /// How variants are scaled, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scaling: BTreeMap<String, Scaling>,
+    /// If it is an inference component.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub component: Option<Component>,
     /// Only in a request: it keeps the specification, and changes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edit: Option<Edit>,
@@ -48,6 +52,9 @@ pub struct Deployment {
     pub config: Option<String>,
     /// The variants.
     pub variants: Vec<VariantSpec>,
+    /// Instead of them: variants for inference components.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<Pool>,
     /// The change fails unless all replicas are ready within this time. Without it, the change waits for as long as it
     /// takes, and is complete when the replicas that have found a slot are ready.
     pub limit_seconds: Option<u64>,

@@ -60,6 +60,7 @@ fn kind(action: &StepAction) -> String {
         StepAction::Request { operation, .. } => match operation.trim_start_matches("Create") {
             "HyperParameterTuningJob" => "tuning".into(),
             "ModelPackage" => "registration".into(),
+            crate::kinds::function::INVOKE => "function".into(),
             "EndpointConfig" => "endpoint-config".into(),
             other => other.trim_end_matches("Job").to_lowercase(),
         },

@@ -34,7 +34,7 @@ const REQUEST_LABELS: [&str; 2] = ["Tags", "ExperimentConfig"];
 /// Members with data that the cluster brings to the program.
 const DATA: [&str; 4] = ["channels", "data", "FeatureSpecificationS3Uri", "S3Uri"];
 /// Members whose texts the program gets.
-const TEXTS: [&str; 11] = [
+const TEXTS: [&str; 12] = [
     "argv",
     "environment",
     "hyperparameters",
@@ -45,6 +45,7 @@ const TEXTS: [&str; 11] = [
     "HyperParameterRanges",
     "HyperParameters",
     "ParameterRanges",
+    "Payload",
     "StaticHyperParameters",
 ];
 /// The properties of a step with the names that the run has chosen for its jobs.
@@ -188,7 +189,8 @@ impl Parts {
         }
         if is_setting {
             members.retain(|name, _| !REQUEST_LABELS.contains(&name.as_str()));
-            self.has_program |= members.contains_key("AppSpecification");
+            self.has_program |=
+                ["AppSpecification", "Payload"].iter().any(|it| members.contains_key(*it));
         }
         for (name, inner) in members {
             let name = name.as_str();

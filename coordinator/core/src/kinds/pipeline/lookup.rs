@@ -14,11 +14,12 @@ use super::inputs::members_in;
 use super::record::{Inputs, StepState, StepStatus};
 use super::step::short;
 use crate::kinds::analysis::Analysis;
+use crate::kinds::function::{self, Function};
 use crate::kinds::model::{self, Approval, Model};
 use crate::kinds::{Kind, RecordOf};
 
-/// The members of a request whose names stand for files that can change: a model, and the baselines of a group.
-const NAMES: [&str; 2] = ["ModelName", "ModelPackageGroupName"];
+/// The members of a request whose names stand for files that can change: a model, the baselines of a group, and a function.
+const NAMES: [&str; 3] = ["ModelName", "ModelPackageGroupName", "FunctionName"];
 /// The names of these tasks begin with it, and go on with their steps. No step has such a name.
 const TASK: &str = "(cache) ";
 
@@ -111,7 +112,13 @@ impl<'a> Engine<'a> {
         let scope = Scope { steps, item, ..self.context.scope() };
         let meant = |(key, name): (&str, &Value)| {
             let unknown = |_| format!("its {key} is not known before it begins");
-            let name = text(&scope.resolve(name).map_err(unknown)?).to_lowercase();
+            let name = text(&scope.resolve(name).map_err(unknown)?);
+            if key == NAMES[2] {
+                let id = function::name_of(&name);
+                let found = self.view.get::<RecordOf<Function>>(Function::NAME, id.as_str());
+                return Ok(json!(found.map(|it| it.spec.request)));
+            }
+            let name = name.to_lowercase();
             let own =
                 |name: api::Name| crate::names::claim_own(self.view.records(), KIND_MODEL, &name);
             let name = name.parse().map(own).map_or(name.clone(), String::from);

@@ -66,6 +66,11 @@ impl StepPolicy {
             let (title, rest) = rest.split_once("/variant/")?;
             Some((title, rest.split_once(":policyName/")?))
         });
+        // A component has only one variant.
+        let names = names.or_else(|| {
+            let (_, rest) = arn.split_once(":resource/sagemaker/inference-component/")?;
+            rest.split_once(":policyName/").map(|(title, policy)| (title, (variant, policy)))
+        });
         names.is_some_and(|(title, names)| {
             crate::full_name::same(title.to_lowercase(), endpoint.to_lowercase())
                 && names == (variant, self.name.as_str())
