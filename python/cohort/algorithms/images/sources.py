@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...files import Refusal
 from ...gathered import Gathered
 from ..job import Channel
 
@@ -26,7 +27,7 @@ CLASSES_MAX = 100_000
 Key = int | str
 
 
-class BadData(Exception):
+class BadData(Refusal):
     """What is wrong with the data or the settings, in one line for their owner."""
 
 

@@ -12,7 +12,6 @@ import math
 import random
 import re
 import sys
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -21,14 +20,14 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
+from .. import loop
 from ..job import STOPPED, Job
 from . import weights
 from .sources import BadData
 
-CHECKPOINT_SECONDS = 30
 # A higher rate was chosen for SageMaker's default, SGD. With Adam it would ruin pretrained weights.
 ADAM_RATE_MAX = 0.003
-RATES = {"adam": 1e-3, "sgd": 0.01, "nag": 0.01, "rmsprop": 1e-4, "adadelta": 1.0}
+RATES = {"adam": 1e-3, "sgd": 0.01, "nag": 0.01, "rmsprop": 1e-4, "adadelta": 1.0, "adagrad": 0.01}
 WARM_UP_STEPS_MAX = 500
 GRADIENT_NORM_MAX = 10.0
 
@@ -47,6 +46,9 @@ class Task(ABC):
     @abstractmethod
     def load(self, example: Any, dice: random.Random | None) -> tuple[Any, Any]:
         """The input and the target. With `dice`, they are for training."""
+
+    def batch(self, inputs: Sequence[Any], device: Any) -> Any:
+        return torch.stack(inputs).to(device, memory_format=torch.channels_last)
 
     @abstractmethod
     def losses(self, network: Any, inputs: Any, targets: list[Any]) -> dict[str, Any]:
@@ -100,6 +102,7 @@ def optimizer_of(job: Job, network: Any) -> Any:
         "nag": (optim.SGD, {"momentum": momentum, "nesterov": momentum > 0}),
         "rmsprop": (optim.RMSprop, {"alpha": given["gamma"], "eps": eps}),
         "adadelta": (optim.Adadelta, {}),
+        "adagrad": (optim.Adagrad, {}),
     }[kind]
     rate = rate or RATES[kind]
     job.say(f"optimizer {kind} with the learning rate {rate:g}")
@@ -118,7 +121,8 @@ def schedule_of(given: dict[str, Any], steps: int) -> Callable[[int], float]:
     def factor(step: int) -> float:
         drops = sum(step >= int(cell) * steps for cell in cells)
         cosine = (1 + math.cos(math.pi * step / total)) / 2
-        decay: float = given["lr_scheduler_factor"] ** drops if cells else cosine
+        smooth = (1 - step / total) ** 0.9 if given.get("lr_scheduler") == "poly" else cosine
+        decay: float = given["lr_scheduler_factor"] ** drops if cells else smooth
         return min(1, (step + 1) / warm_up) * decay
 
     return factor
@@ -140,32 +144,9 @@ class Training:
         self.optimizer = optimizer_of(job, self.network)
         self.schedule = schedule_of(job.settings, self.steps)
         self.pool = ThreadPoolExecutor(job.threads)
-        self.file, self.identity = job.checkpoints / "state.pt", job.identity()
-        self.saved = time.monotonic()
+        self.checkpoint = loop.Checkpoint(job, self.network, self.optimizer)
         # `sums`: this epoch's losses, and its images. `best`: an epoch for early stopping.
         self.state: dict[str, Any] = {"step": 0, "sums": {}, "best": None, "is_over": False}
-
-    def restore(self) -> None:
-        found: list[Any] = [None]
-        if self.job.rank == 0 and self.file.exists():
-            found[0] = torch.load(self.file, "cpu", weights_only=True)
-        if self.job.count > 1:
-            dist.broadcast_object_list(found)
-        if found[0] and found[0]["identity"] != self.identity:
-            self.job.say("the checkpoint is of other data or settings, so training starts anew")
-        elif found[0]:
-            self.network.load_state_dict(found[0]["network"])
-            self.optimizer.load_state_dict(found[0]["optimizer"])
-            self.state = found[0]["state"]
-            self.job.say(f"continuing from the checkpoint of step {self.state['step']}")
-
-    def checkpoint(self) -> None:
-        if self.job.rank == 0:
-            parts = {"network": self.network.state_dict(), "optimizer": self.optimizer.state_dict()}
-            new = self.file.with_suffix(".new")
-            torch.save(parts | {"identity": self.identity, "state": self.state}, new)
-            new.replace(self.file)
-        self.saved = time.monotonic()
 
     def batches(
         self, examples: Sequence[Any], groups: list[list[int]], epoch: int | None
@@ -179,8 +160,7 @@ class Training:
         started = itertools.chain((self.pool.map(load, group) for group in groups), [iter(())])
         for loading, _ in itertools.pairwise(started):
             inputs, targets = zip(*loading, strict=True)
-            batch = torch.stack(inputs).to(self.device, memory_format=torch.channels_last)
-            yield batch, list(targets)
+            yield self.task.batch(inputs, self.device), list(targets)
 
     def validate(self) -> list[Any]:
         job, examples = self.job, self.task.validation
@@ -244,7 +224,7 @@ class Training:
 
     def run(self) -> None:
         job, task, count = self.job, self.task, len(self.task.train)
-        self.restore()
+        self.checkpoint.restore(self.state)
         state, network, results, is_stopped = self.state, self.network, None, False
         if job.count > 1:
             network = torch.nn.parallel.DistributedDataParallel(network, static_graph=True)
@@ -259,8 +239,7 @@ class Training:
             for group, batch in zip(groups, self.batches(task.train, own, epoch), strict=True):
                 is_stopped = self.step(network, *batch, len(group))
                 results = None if state["step"] % self.steps else self.end_epoch(epoch + 1)
-                if is_stopped or time.monotonic() - self.saved > CHECKPOINT_SECONDS:
-                    self.checkpoint()
+                self.checkpoint.save_if_due(state, is_stopped)
                 if is_stopped:
                     break
         epochs, best = state["step"] // self.steps, state["best"]
@@ -281,26 +260,15 @@ class Training:
 
 
 def main(package: str | None, make: Callable[[Job], Task]) -> None:
-    job = Job(package)
-    torch.set_num_threads(job.threads)
-    torch.manual_seed(job.seed)
-    if job.gpus and weights.device().type == "cpu":
-        job.say("warning: PyTorch finds no GPU, so it trains on the processor; check the driver")
-    elif job.gpus > 1:
-        job.say(f"only one of the {job.gpus} GPUs of an instance is used; use more instances")
-    try:
-        known = [*job.schema["channels"]]
-        if job.channels.keys() - {*known, "code"} or "train" not in job.channels:
-            found, others = ", ".join(job.channels), ", ".join(known[1:])
-            raise BadData(f"found the channels {found}, expected train and any of {others}")
+    def train(job: Job) -> None:
         if job.count > 1:
             if sharded := [name for name, it in job.channels.items() if it.is_sharded]:
                 raise BadData(f"channel {sharded[0]} is ShardedByS3Key, expected FullyReplicated")
             dist.init_process_group("cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo")
         Training(job, make(job)).run()
-    except BadData as error:
-        sys.exit(str(error))
-    if job.count > 1:
-        # The others wait for the model.
-        dist.barrier()
-        dist.destroy_process_group()
+        if job.count > 1:
+            # The others wait for the model.
+            dist.barrier()
+            dist.destroy_process_group()
+
+    loop.main(package, train, is_parallel=True)

@@ -13,10 +13,10 @@ from typing import Any
 
 import safetensors.torch
 import timm
-import torch
 from timm.models._hub import save_config_for_hf
 
 from ..job import Job
+from ..loop import device as device  # noqa: PLC0414
 from .sources import BadData
 
 CONFIG, WEIGHTS = "config.json", "model.safetensors"
@@ -54,7 +54,7 @@ def config(folder: Path) -> dict[str, Any]:
 
 
 def create(
-    name: str | Path, is_pretrained: bool, classes: int, size: tuple[int, int] | None
+    name: str | Path, is_pretrained: bool, classes: int, size: tuple[int, int] | None, **more: Any
 ) -> Any:
     """A network by its name in timm, its repository or its folder. `size`: width and height."""
     if isinstance(name, Path):
@@ -73,7 +73,7 @@ def create(
             origin = timm.get_pretrained_cfg(name)
             if origin and origin.url and not origin.hf_hub_id:
                 raise PermissionError(f"Cohort is offline, and its weights are at {origin.url}")
-        network = timm.create_model(source, pretrained=is_pretrained, num_classes=classes)
+        network = timm.create_model(source, pretrained=is_pretrained, num_classes=classes, **more)
     except Exception as error:  # noqa: BLE001
         # The hub, the file system and the formats of weights all have errors of their own.
         why = " ".join(f"{type(error).__name__}: {error}".split())[:300]
@@ -105,7 +105,3 @@ def save(folder: Path, whole: Any, base: Any, about: Mapping[str, Any], size: An
 
 def read(folder: Path) -> dict[str, Any]:
     return dict(safetensors.torch.load_file(folder / WEIGHTS))
-
-
-def device() -> Any:
-    return torch.device("cuda" if torch.cuda.is_available() else "cpu")
