@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use self::address::{project_of_address, project_of_outputs};
 pub(crate) use self::commands::{check_name, check_step};
 pub use self::meaning::Meaning;
-pub use self::references::{REFUSE, check_address};
+pub use self::references::{REFUSE, check_address, is_built_in, jumpstart_key};
 pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;

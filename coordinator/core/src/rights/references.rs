@@ -33,10 +33,30 @@ use crate::text::quoted;
 
 /// The work that stands for a task which is not allowed. It fails with its input.
 pub const REFUSE: &str = "refuse a task";
-/// What SageMaker's SDK names as the code of built-in algorithms. Nobody reads it.
-const BUILT_IN: &str = "s3://cohort/built-in/sourcedir.tar.gz";
 /// The hexadecimal digits of a nonce. A time in milliseconds has fewer.
 const NONCE_DIGITS: usize = 16;
+
+/// The key of an address in one of the buckets in which SageMaker's SDK looks for the files of JumpStart.
+pub fn jumpstart_key(uri: &str) -> Option<&str> {
+    let (bucket, key) = uri.strip_prefix("s3://")?.split_once('/')?;
+    (bucket == OWN_BUCKET || bucket.starts_with("jumpstart-cache-prod-")).then_some(key)
+}
+
+/// Whether it is what the SDK names as the code of a built-in algorithm, or as a model of the catalogue. No bucket has these
+/// archives: SageMaker's API makes them from their keys.
+pub fn is_built_in(uri: &str) -> bool {
+    let is_plain = |part: &str| {
+        part.starts_with(|it: char| it.is_ascii_alphanumeric())
+            && part.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
+    };
+    match Vec::from_iter(jumpstart_key(uri).unwrap_or_default().split('/'))[..] {
+        ["built-in", "sourcedir.tar.gz"] => true,
+        ["built-in", "hub", task, owner, name, "model.tar.gz"] => {
+            [task, owner, name].into_iter().all(is_plain)
+        }
+        _ => false,
+    }
+}
 
 /// Whether the name of a folder ends in what cannot be guessed.
 fn is_secret(folder: &str) -> bool {
@@ -233,7 +253,7 @@ impl<'a> Scope<'a> {
     fn check_text(&self, text: &str) -> Result<(), String> {
         let project = self.project;
         let is_own = match text.split_once(':') {
-            _ if is_object(text) => text == BUILT_IN || self.has_object(text),
+            _ if is_object(text) => is_built_in(text) || self.has_object(text),
             Some(("file", rest)) if rest.starts_with("//") => {
                 return self.check_path(text, &rest[2..]);
             }
