@@ -73,6 +73,7 @@ pub enum Front {
     Features,
     Metrics,
     Cluster,
+    Registry,
 }
 
 /// What a user may do. Each role includes those before it.

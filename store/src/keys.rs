@@ -186,6 +186,11 @@ pub fn logged_model(id: &Name) -> String {
     format!("logged-models/{id}/artifacts")
 }
 
+/// The folder with the container images of a cluster, which has a folder for each project. `mark`: that of its store.
+pub fn images(mark: &str) -> String {
+    format!("images/{mark}")
+}
+
 /// The folder of all flight logs of a job.
 pub fn flights(job: &Name) -> String {
     format!("jobs/{job}/flight")

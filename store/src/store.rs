@@ -371,6 +371,14 @@ impl Store {
         self.collect(prefix, version).await
     }
 
+    /// The same keys, each with the time at which its object was written, in milliseconds of Unix time.
+    pub async fn times(&self, prefix: &str) -> Result<Vec<(String, u64)>, StoreError> {
+        let timed = |object: ObjectInfo, meta: &ObjectMeta| {
+            (object.key, meta.last_modified.timestamp_millis().max(0) as u64)
+        };
+        self.collect(prefix, timed).await
+    }
+
     async fn collect<T>(
         &self,
         prefix: &str,

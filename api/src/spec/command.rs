@@ -184,11 +184,13 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = 1;
+    pub const LEVEL: u32 = 2;
 
     /// Which workers can read it. One of a lower level would end its session, so it gets no such task.
     pub fn level(&self) -> u32 {
-        self.transform.as_ref().is_some_and(|work| work.batch.adds_ids).into()
+        let own = if self.image.as_ref().is_some_and(|it| it.digest.is_some()) { 2 } else { 0 };
+        let of_work = |work: &BatchWork| work.model.level().max(work.batch.adds_ids.into());
+        self.transform.as_deref().map_or(0, of_work).max(own)
     }
 
     /// A program may do anything between two steps. So a hang is only reported, unless the user sets a time.
@@ -349,6 +351,9 @@ pub struct ImageSpec {
     /// Whether the program can write only to its own folders and `/tmp`.
     #[serde(default)]
     pub is_read_only: bool,
+    /// If its project keeps it: the digest of its manifest. The leader sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<String>,
 }
 
 /// One process of a command.

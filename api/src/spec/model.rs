@@ -54,6 +54,24 @@ impl ModelFact {
         self.program.as_mut().map_or(&mut self.environment, |program| &mut program.environment)
     }
 
+    /// The programs of its containers, and its own.
+    pub fn programs(&self) -> impl Iterator<Item = &CommandSpec> {
+        let members = self.chain.iter().flat_map(|chain| &chain.containers);
+        members.filter_map(|member| member.fact.program.as_deref()).chain(self.program.as_deref())
+    }
+
+    /// The same, to change them.
+    pub fn programs_mut(&mut self) -> impl Iterator<Item = &mut CommandSpec> {
+        let members = self.chain.iter_mut().flat_map(|chain| &mut chain.containers);
+        let members = members.filter_map(|member| member.fact.program.as_deref_mut());
+        members.chain(self.program.as_deref_mut())
+    }
+
+    /// The highest [`CommandSpec::level`] of its programs.
+    pub fn level(&self) -> u32 {
+        self.programs().map(CommandSpec::level).max().unwrap_or(0)
+    }
+
     /// The folders with many models: its own, or those of its containers.
     pub fn places(&self) -> impl Iterator<Item = &str> {
         let members = self.chain.iter().flat_map(|chain| &chain.containers);

@@ -75,7 +75,7 @@ pub fn add_secrets(assignment: &mut Assignment) {
 
 fn add_to_model(model: &mut ModelFact) {
     let shared = model.program.as_ref().map(|it| it.environment.clone()).unwrap_or_default();
-    programs(model).for_each(|program| add(program, &shared));
+    model.programs_mut().for_each(|program| add(program, &shared));
 }
 
 /// `shared`: the variables of all containers of its model.
@@ -89,15 +89,9 @@ fn add(program: &mut CommandSpec, shared: &BTreeMap<String, String>) {
 
 /// Removes them from a model that runs outside the cluster, where the user's own token counts.
 pub fn leave_out(model: &mut ModelFact) {
-    for program in programs(model) {
+    for program in model.programs_mut() {
         for (name, _) in sealed(&program.environment) {
             program.environment.remove(&name);
         }
     }
-}
-
-fn programs(model: &mut ModelFact) -> impl Iterator<Item = &mut CommandSpec> {
-    let members = model.chain.iter_mut().flat_map(|chain| &mut chain.containers);
-    let members = members.filter_map(|member| member.fact.program.as_deref_mut());
-    members.chain(model.program.as_deref_mut())
 }

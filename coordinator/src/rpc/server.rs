@@ -194,7 +194,9 @@ async fn answer_keys(
     let has_key = bearer(request.headers()).is_some_and(|text| gate.identify(text).is_some());
     // This route also takes the key of a worker.
     let is_for_keys = request.uri().path() == store::issued::PATH;
-    if !(is_probe || has_key || is_for_keys || is_for_aws(&request)) {
+    // The registry's clients first ask without credentials, and then send them as a password. It trusts no address.
+    let is_for_images = request.uri().path().starts_with("/v2/");
+    if !(is_probe || has_key || is_for_keys || is_for_images || is_for_aws(&request)) {
         return next.run(request).await;
     }
     if is_stranger {

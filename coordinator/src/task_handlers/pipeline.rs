@@ -217,7 +217,7 @@ impl Content {
         let parts = [
             ("its settings", &now.settings, &last.settings),
             ("its secrets, shell or packages", &now.environment, &last.environment),
-            ("its model or baseline", &now.meant, &last.meant),
+            ("its image, model or baseline", &now.meant, &last.meant),
             ("a step that it waits for has run again", &now.waited, &last.waited),
         ];
         let parts = parts.into_iter().filter(|(_, now, last)| now != last);

@@ -45,7 +45,7 @@ pub(crate) const PLAIN: Look =
 /// The kinds by the stage of the work. One that is neither here nor internal is listed after them.
 const STAGES: [(&str, &[&str]); 7] = [
     ("Prepare data", &["notebook", "flow", "feature-group", "labeling"]),
-    ("Train", &["experiment", "tuning"]),
+    ("Train", &["experiment", "tuning", "image"]),
     ("Keep models", &["model", "model-group", "logged-model", "optimization"]),
     ("Serve", &["endpoint", "transform", "recommendation"]),
     ("Monitor", &["monitor", "analysis", "alarm"]),

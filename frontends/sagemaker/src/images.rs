@@ -262,6 +262,7 @@ pub(crate) fn command(
             name: image.to_owned(),
             is_fresh: false,
             is_read_only: false,
+            digest: None,
         }),
         note: environment.and_then(|environment| environment.note.clone()),
         ..CommandSpec::new(name, argv)

@@ -1,9 +1,7 @@
 //! Makes the secrets of a task.
 
-use api::protocol::events::ModelFact;
 use api::protocol::session::{Assignment, TaskSecrets};
 use api::records::DEFAULT_PROJECT;
-use api::spec::command::CommandSpec;
 use api::{Secret, TaskId};
 
 use super::credentials::Credential;
@@ -34,7 +32,10 @@ pub fn task_secrets(
             // The workloads of an endpoint share it. They are named `NAME` or `NAME--2`, and a long name is cut for the number.
             let name = serve.endpoint.as_str();
             let numbered = name.rsplit_once("--").filter(|(_, it)| it.parse::<u32>().is_ok());
-            (format!("{:.58}", numbered.map_or(name, |(name, _)| name)), programs(&serve.model))
+            (
+                format!("{:.58}", numbered.map_or(name, |(name, _)| name)),
+                serve.model.programs().collect(),
+            )
         }
         Assignment::Command(command) => {
             // Its other processes and the fronts must get the same, also after a renewal.
@@ -44,7 +45,7 @@ pub fn task_secrets(
             let own = TaskId { generation, rank: command.rank, ..task.clone() };
             let (user, worker) = (command.user.clone(), worker.to_owned());
             secrets.tracking = Identity { user, task: Some(own), worker }.credentials(&key);
-            let served = command.spec.transform.iter().flat_map(|work| programs(&work.model));
+            let served = command.spec.transform.iter().flat_map(|work| work.model.programs());
             (task.workload.to_string(), served.chain([&command.spec]).collect())
         }
     };
@@ -55,13 +56,6 @@ pub fn task_secrets(
         }
     }
     secrets
-}
-
-/// The program of a model, and those of its containers.
-fn programs(model: &ModelFact) -> Vec<&CommandSpec> {
-    let members = model.chain.iter().flat_map(|chain| &chain.containers);
-    let facts = members.map(|member| &member.fact).chain([model]);
-    facts.filter_map(|fact| fact.program.as_deref()).collect()
 }
 
 /// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs. Any other

@@ -71,6 +71,7 @@ kinds! {
     mod alarm: Alarm;
     mod feature_group: FeatureGroup;
     mod flow: Flow;
+    mod image: Image;
     mod function: Function;
     mod notebook: Notebook, Lifecycle;
     mod backup: BackupSchedule;

@@ -21,7 +21,7 @@ use super::room::Asks;
 use super::train::{begins_at, rank_assignment};
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
-use crate::kinds::{self, model};
+use crate::kinds::{self, image, model};
 use crate::records::Records;
 use crate::text::count;
 
@@ -102,7 +102,8 @@ impl Workload {
     pub(super) fn level(&self) -> u32 {
         match &self.spec {
             Spec::Command(spec) => spec.level(),
-            Spec::Job(_) | Spec::Replicas(_) => 0,
+            Spec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelFact::level),
+            Spec::Job(_) => 0,
         }
     }
 
@@ -310,8 +311,12 @@ pub(super) fn check(records: &Records, spec: &mut Spec) -> Result<Option<ModelFa
                     "found {gpus} GPUs for each replica, but a built-in model computes on one: use --gpus 1, and more replicas"
                 )));
             }
+            image::pin_model(records, &mut model.fact);
             Ok(Some(model.fact))
         }
-        Spec::Command(spec) => command::check(spec).map(|()| None),
+        Spec::Command(spec) => {
+            image::pin_command(records, spec);
+            command::check(spec).map(|()| None)
+        }
     }
 }

@@ -76,7 +76,7 @@ impl Leader {
         draft: &mut Draft,
         live: &Workload,
         spec: ReplicasSpec,
-        model: Option<ModelFact>,
+        mut model: Option<ModelFact>,
     ) -> RecordKey {
         let mut record = self.accounted(live);
         let status = &mut record.status;
@@ -93,6 +93,10 @@ impl Leader {
             } else if status.phase == Phase::Running {
                 status.reason = describe(&status.replicas, &spec);
             }
+        }
+        if let Some((former, model)) = status.model.as_ref().zip(model.as_mut()).filter(|_| is_same)
+        {
+            crate::kinds::image::keep_pins(former, model);
         }
         (status.model, record.spec) = (model, Spec::Replicas(spec));
         self.put(draft, record).key()

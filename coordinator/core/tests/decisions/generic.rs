@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use coordinator_core::kinds::KINDS;
 
-/// The workloads that the engine runs, the models that they make and serve, and the projects whose quotas they use.
-const OF_THE_ENGINE: [&str; 5] = ["job", "command", "replicas", "model", "project"];
+/// The workloads that the engine runs, the models that they make and serve, the images in which they run, and the projects
+/// whose quotas they use.
+const OF_THE_ENGINE: [&str; 6] = ["job", "command", "replicas", "model", "image", "project"];
 /// The files that carry out what the protocol has for one kind only, and their kinds.
 const EXCEPTIONS: [(&str, &[&str]); 7] = [
     // `Submit` of replicas, from older clients.

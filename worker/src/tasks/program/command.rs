@@ -179,7 +179,7 @@ pub(super) fn program(
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),
     };
-    let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
+    let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only, .. }| Container {
         is_read_only,
         start,
         image: Image { cache: site.cache("images"), name, is_fresh },

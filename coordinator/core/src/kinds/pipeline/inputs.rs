@@ -58,6 +58,10 @@ const JOB_NAMES: [&str; 5] = [
 ];
 /// How the names of SQLite's files end.
 const DATABASES: [&str; 3] = [".db", ".sqlite", ".sqlite3"];
+/// The members that name a model.
+pub(super) const MODELS: [&str; 3] = ["model", "from", "ModelName"];
+/// In what the names of a step mean: the name and the digest of an image that its project keeps.
+pub(super) const KEPT: &str = "kept_image";
 /// Most addresses and paths in the texts of a step. They are in the record of its run.
 const NAMED_MAX: usize = 100;
 
@@ -101,6 +105,8 @@ pub struct Parts {
     run: String,
     /// The variables that the step sets. Their values are among its texts.
     variables: Vec<String>,
+    /// The names of its images whose digests are in the key.
+    kept: Vec<String>,
     /// Its user has asked for results by their age, or by SageMaker's rules. What the cache cannot see is then no miss.
     is_lenient: bool,
 }
@@ -119,6 +125,7 @@ impl Parts {
         let around =
             Around { place: Place::Setting, rule, folder: "", is_known: false, is_service: false };
         let mut meant = step.meant.clone()?;
+        parts.kept.extend(meant.iter().filter_map(|it| it[KEPT][0].as_str().map(str::to_owned)));
         parts.inputs.meant = if meant.is_empty() { String::new() } else { digest(&json!(meant)) };
         for value in [&mut action].into_iter().chain(&mut meant) {
             parts.take(value, around)?;
@@ -232,6 +239,7 @@ impl Parts {
             return Err("it asks for the newest packages or the newest image".into());
         }
         let image = members.get("image").and_then(|it| it["name"].as_str());
+        let image = image.filter(|name| !self.kept.iter().any(|kept| kept == name));
         if let Some(name) = image.filter(|it| !it.contains('@') && !it.starts_with("./")) {
             self.inputs.leave_out(format!("whether {name} is still the same image"));
         }
@@ -434,6 +442,6 @@ pub(super) fn members_in<'a>(value: &'a Value, keys: &[&str]) -> Vec<(&'a str, &
 
 /// The names of the models that a resolved action uses.
 pub(super) fn models_in(value: &Value) -> Vec<&str> {
-    let all = members_in(value, &["model", "from", "ModelName"]).into_iter();
+    let all = members_in(value, &MODELS).into_iter();
     all.filter_map(|(_, name)| name.as_str()).collect()
 }

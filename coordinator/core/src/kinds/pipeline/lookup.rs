@@ -10,16 +10,18 @@ use super::cache::{CacheEntry, Candidate, Found, LOOK_UP, Lookup, digest};
 use super::engine::{Engine, RawStep, Unit};
 use super::expression::{Root, Scope, references, text};
 use super::graph::element;
-use super::inputs::members_in;
+use super::inputs::{KEPT, MODELS, members_in};
 use super::record::{Inputs, StepState, StepStatus};
 use super::step::short;
 use crate::kinds::analysis::Analysis;
 use crate::kinds::function::{self, Function};
 use crate::kinds::model::{self, Approval, Model};
-use crate::kinds::{Kind, RecordOf};
+use crate::kinds::{Kind, RecordOf, image};
 
 /// The members of a request whose names stand for files that can change: a model, the baselines of a group, and a function.
 const NAMES: [&str; 3] = ["ModelName", "ModelPackageGroupName", "FunctionName"];
+/// The members that name an image, or have its `name`.
+const IMAGES: [&str; 4] = ["image", "Image", "ImageUri", "TrainingImage"];
 /// The names of these tasks begin with it, and go on with their steps. No step has such a name.
 const TASK: &str = "(cache) ";
 
@@ -138,11 +140,36 @@ impl<'a> Engine<'a> {
         members_in(&action["request"], &NAMES).into_iter().map(meant).collect()
     }
 
+    /// The same with the digests of the kept images in which the step and its models run.
+    fn meant_with_images(&self, unit: &Unit<'_>, action: &Value) -> Result<Vec<Value>, String> {
+        let mut meant = self.meant(unit, action)?;
+        let records = self.view.records();
+        if records.live(image::Image::NAME, "").next().is_none() {
+            return Ok(meant);
+        }
+        let scope =
+            Scope { steps: &self.status.steps, item: unit.item.as_ref(), ..self.context.scope() };
+        let resolved = |name: &Value| {
+            let unknown = |_| "its image is not known before it begins".to_owned();
+            scope.resolve(name).map(|it| text(&it)).map_err(unknown)
+        };
+        // A model of an earlier step does not exist yet. That step has the image in its own key.
+        let models =
+            members_in(action, &MODELS).into_iter().filter_map(|(_, it)| resolved(it).ok());
+        let models = Vec::from_iter(models.filter_map(|name| self.model(&name)).map(|it| it.spec));
+        let all = json!([action, meant, models]);
+        for (_, named) in members_in(&all, &IMAGES).into_iter().filter(|it| !it.1.is_null()) {
+            let name = resolved(named.get("name").unwrap_or(named))?;
+            meant.extend(image::resolve(records, &name).map(|it| json!({ KEPT: [name, it] })));
+        }
+        Ok(meant)
+    }
+
     /// Whether the names in a request still mean what they meant when it was looked up.
     pub(super) fn means_the_same(&self, unit: &Unit<'_>, inputs: &Inputs) -> bool {
         inputs.meant.is_empty()
             || self
-                .meant(unit, &action_of(unit.step))
+                .meant_with_images(unit, &action_of(unit.step))
                 .is_ok_and(|it| digest(&json!(it)) == inputs.meant)
     }
 
@@ -153,7 +180,7 @@ impl<'a> Engine<'a> {
         Candidate {
             after: step.after.clone(),
             only_after: step.after.iter().filter(|it| !read.contains(*it)).cloned().collect(),
-            meant: self.meant(&unit, &action),
+            meant: self.meant_with_images(&unit, &action),
             action,
             name: unit.name,
             item: unit.item,

@@ -170,7 +170,7 @@ fn image(name: &str, args: &Run) -> Result<ImageSpec> {
         true => Path::new(".").join(inside("--image", path)?).to_string_lossy().into_owned(),
         false => name.to_owned(),
     };
-    Ok(ImageSpec { name, is_fresh: args.fresh, is_read_only: args.read_only })
+    Ok(ImageSpec { name, is_fresh: args.fresh, is_read_only: args.read_only, digest: None })
 }
 
 /// The path of a file relative to this folder, which goes along to the workers.

@@ -1,0 +1,190 @@
+//! The names and the manifests of container images.
+//!
+//! Sources: the OCI distribution specification ("Pulling manifests") and image specification (`manifest.md`, `image-index.md`).
+
+use std::fmt;
+
+use serde::Deserialize;
+
+/// The account number in the names of AWS's resources.
+pub const ACCOUNT: &str = "000000000000";
+/// The media types of manifests and indexes, of the OCI and of Docker.
+pub const MANIFEST_TYPES: [&str; 4] = [
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+];
+/// Largest manifest.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
+const REPOSITORY_BYTES_MAX: usize = 200;
+const TAG_BYTES_MAX: usize = 128;
+
+/// `[HOST/]REPOSITORY[:TAG][@DIGEST]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reference {
+    /// The registry, perhaps with a port.
+    pub host: Option<String>,
+    /// Such as `team/trainer`.
+    pub repository: String,
+    /// Absent: `latest`, unless there is a digest.
+    pub tag: Option<String>,
+    /// `sha256:` and the hash of a manifest.
+    pub digest: Option<String>,
+}
+
+impl Reference {
+    /// Reads a name. The error is a message for the user.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (rest, digest) = text.split_once('@').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (host, rest) = match rest.split_once('/') {
+            Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => {
+                (Some(host), rest)
+            }
+            _ => (None, rest),
+        };
+        let (repository, tag) = rest.split_once(':').map_or((rest, None), |(a, b)| (a, Some(b)));
+        let is_of_host = |it: char| it.is_ascii_alphanumeric() || ".-_:[]".contains(it);
+        if let Some(host) = host.filter(|host| !host.chars().all(is_of_host)) {
+            return Err(format!("found the registry `{host:.80}`, expected HOST or HOST:PORT"));
+        }
+        check_repository(repository)?;
+        tag.map(check_tag).transpose()?;
+        digest.map(check_digest).transpose()?;
+        let [host, tag, digest] = [host, tag, digest].map(|it| it.map(str::to_owned));
+        Ok(Self { host, repository: repository.to_owned(), tag, digest })
+    }
+
+    /// The digest, or else the tag.
+    pub fn version(&self) -> &str {
+        self.digest.as_deref().or(self.tag.as_deref()).unwrap_or("latest")
+    }
+
+    /// Whether it names no registry, or ECR with the cluster's account.
+    pub fn is_of_cluster(&self) -> bool {
+        let is_ecr = |rest: &str| rest.starts_with(".dkr.ecr.");
+        self.host.as_ref().is_none_or(|host| host.strip_prefix(ACCOUNT).is_some_and(is_ecr))
+    }
+}
+
+impl fmt::Display for Reference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.host.iter().try_for_each(|host| write!(f, "{host}/"))?;
+        f.write_str(&self.repository)?;
+        self.tag.iter().try_for_each(|tag| write!(f, ":{tag}"))?;
+        self.digest.iter().try_for_each(|digest| write!(f, "@{digest}"))
+    }
+}
+
+/// Checks the name of a repository.
+pub fn check_repository(name: &str) -> Result<(), String> {
+    let is_letter = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit();
+    let is_part = |part: &str| {
+        let is_separator =
+            |it: &str| [".", "_", "__"].contains(&it) || it.bytes().all(|it| it == b'-');
+        part.starts_with(is_letter)
+            && part.ends_with(is_letter)
+            && part.split(is_letter).all(is_separator)
+    };
+    (name.len() <= REPOSITORY_BYTES_MAX && name.split('/').all(is_part)).then_some(()).ok_or_else(|| {
+        format!(
+            "found the image name `{name:.80}`, expected at most {REPOSITORY_BYTES_MAX} characters: words of a-z and 0-9, \
+             joined by `.`, `_`, `-` or `/`"
+        )
+    })
+}
+
+/// Checks a tag.
+pub fn check_tag(tag: &str) -> Result<(), String> {
+    let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
+    let is_legal =
+        tag.starts_with(is_word) && tag.chars().all(|it| is_word(it) || ".-".contains(it));
+    (is_legal && tag.len() <= TAG_BYTES_MAX).then_some(()).ok_or_else(|| {
+        format!("found the tag `{tag:.80}`, expected 1 to {TAG_BYTES_MAX} letters, digits, `_`, `.` and `-`")
+    })
+}
+
+/// Checks a digest, and returns its hexadecimal digits.
+pub fn check_digest(digest: &str) -> Result<&str, String> {
+    let is_hash =
+        |it: &&str| it.len() == 64 && it.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
+    digest.strip_prefix("sha256:").filter(is_hash).ok_or_else(|| {
+        format!("found the digest `{digest:.80}`, expected `sha256:` and 64 hexadecimal digits")
+    })
+}
+
+/// A manifest, or an index of manifests.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Manifest {
+    /// One of [`MANIFEST_TYPES`], if it says so.
+    pub media_type: Option<String>,
+    /// Of an index: manifests for different platforms.
+    pub manifests: Option<Vec<Descriptor>>,
+    /// Of a manifest: the description of the image.
+    pub config: Option<Descriptor>,
+    /// The lowest first.
+    pub layers: Option<Vec<Descriptor>>,
+}
+
+/// Names a blob or a manifest.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Descriptor {
+    /// Not checked yet.
+    pub digest: String,
+    /// In bytes.
+    #[serde(default)]
+    pub size: u64,
+    /// For which hosts a manifest is.
+    pub platform: Option<Platform>,
+    /// Where a layer is that registries do not keep.
+    pub urls: Option<Vec<String>>,
+}
+
+/// A kind of hosts.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Platform {
+    /// Such as `amd64`.
+    pub architecture: String,
+    /// Such as `linux`.
+    pub os: String,
+}
+
+impl Manifest {
+    /// The manifests of an index.
+    pub fn children(&self) -> impl Iterator<Item = &Descriptor> {
+        self.manifests.iter().flatten()
+    }
+
+    /// The description and the layers of an image.
+    pub fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
+        self.config.iter().chain(self.layers.iter().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_read_as_docker_reads_them() {
+        let pinned = format!("localhost/a:1@sha256:{}", "0".repeat(64));
+        for (text, repository, is_of_cluster) in [
+            ("python:3.12", "python", true),
+            ("team/a__b--c.d", "team/a__b--c.d", true),
+            ("000000000000.dkr.ecr.us-east-1.amazonaws.com/a:B_1", "a", true),
+            ("1.dkr.ecr.us-east-1.amazonaws.com/a", "a", false),
+            ("host:5000/a/b:1", "a/b", false),
+            (&pinned, "a", false),
+        ] {
+            let read = Reference::parse(text).expect("a name");
+            assert_eq!((&*read.repository, read.is_of_cluster()), (repository, is_of_cluster));
+            assert_eq!(read.to_string(), text);
+        }
+        for text in ["", "A", "a/../b", "a//b", "a-", "a._b", "a:", "a:-1", "a@sha256:00", "a?.b/c"]
+        {
+            Reference::parse(text).expect_err(text);
+        }
+    }
+}

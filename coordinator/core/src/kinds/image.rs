@@ -1,0 +1,245 @@
+//! The container images that a project keeps: one record for each repository. Their content is in the store.
+//!
+//! Invariant: a workload gets the digest of its image when it is submitted, and keeps it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::ids::Name;
+use api::protocol::events::ModelFact;
+use api::records::{DEFAULT_PROJECT, Phase};
+use api::spec::command::CommandSpec;
+use api::spec::image::{Reference, check_digest, check_repository, check_tag};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::kind::{Kind, RecordOf, Row};
+use super::view::View;
+use crate::decision::Refusal;
+use crate::full_name;
+use crate::records::Records;
+
+/// Of the status as JSON: about 2,000 images. Each push writes all of it.
+const STATUS_BYTES_MAX: usize = 512 << 10;
+const HOSTS_MAX: usize = 64;
+
+/// A repository of images. Its record stays in Raft.
+#[derive(Debug)]
+pub struct Image;
+
+/// Which repository it is.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RepositorySpec {
+    /// Its name, which can have more characters than that of the record.
+    pub repository: String,
+    /// What a request changes. The record does not keep it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub edit: Option<Edit>,
+}
+
+/// A change of a repository.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Edit {
+    /// Adds an image whose content is in the store. Its tags move to it.
+    Put {
+        /// That of its manifest.
+        digest: String,
+        /// The leader sets its time.
+        image: Stored,
+        /// See [`Repository::hosts`].
+        hosts: Vec<String>,
+    },
+    /// Removes the image with this digest, or this tag. An image is removed with its last tag.
+    Remove(String),
+}
+
+/// What a repository has.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Repository {
+    /// By the digests of their manifests.
+    pub images: BTreeMap<String, Stored>,
+    /// The names that the HTTP ports had at pushes, as `HOST:PORT`, the newest first.
+    pub hosts: Vec<String>,
+}
+
+/// An image, or an index of images.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stored {
+    /// That of its manifest.
+    pub media_type: String,
+    /// The size of its layers and its description, as they are stored.
+    pub bytes: u64,
+    /// When it was last pushed.
+    pub pushed_ms: u64,
+    /// Each belongs to one image of the repository.
+    pub tags: BTreeSet<String>,
+    /// Of an index: the digests of its manifests.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<String>,
+}
+
+impl Repository {
+    /// The image with this tag or digest, and its digest.
+    pub fn find(&self, version: &str) -> Option<(&String, &Stored)> {
+        self.images
+            .iter()
+            .find(|(digest, image)| *digest == version || image.tags.contains(version))
+    }
+
+    /// Whether an index has the manifest with this digest.
+    pub fn has_part(&self, digest: &str) -> bool {
+        self.images.values().any(|image| image.parts.iter().any(|part| part == digest))
+    }
+
+    /// All tags, sorted.
+    pub fn tags(&self) -> BTreeSet<&str> {
+        self.images.values().flat_map(|image| &image.tags).map(String::as_str).collect()
+    }
+
+    fn put(&mut self, digest: String, mut image: Stored, hosts: Vec<String>) {
+        for other in self.images.values_mut() {
+            other.tags.retain(|tag| !image.tags.contains(tag));
+        }
+        image.tags.extend(self.images.remove(&digest).into_iter().flat_map(|former| former.tags));
+        self.images.insert(digest, image);
+        self.hosts.retain(|host| !hosts.contains(host));
+        self.hosts.splice(..0, hosts);
+        self.hosts.truncate(HOSTS_MAX);
+    }
+
+    /// `None`: there is no such image.
+    fn remove(&mut self, version: &str) -> Option<()> {
+        let digest = self.find(version)?.0.clone();
+        let tags = &mut self.images.get_mut(&digest)?.tags;
+        if tags.remove(version) && !tags.is_empty() {
+            return Some(());
+        }
+        for part in self.images.remove(&digest)?.parts {
+            if !self.has_part(&part) && self.images.get(&part).is_some_and(|it| it.tags.is_empty())
+            {
+                self.images.remove(&part);
+            }
+        }
+        Some(())
+    }
+}
+
+/// The name of the record of a repository. No other repository or project has it.
+pub fn record_name(project: &str, repository: &str) -> Result<Name, String> {
+    check_repository(repository)?;
+    let plain = match project {
+        DEFAULT_PROJECT => repository.to_owned(),
+        _ => full_name::of(Image::NAME, repository, project),
+    };
+    if let Some(name) = plain.parse().ok().filter(|_| !repository.contains("--")) {
+        return Ok(name);
+    }
+    let words =
+        repository.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let start = format!("{:.44}", Vec::from_iter(words).join("-"));
+    let hash = blake3::hash(format!("{project} {repository}").as_bytes()).to_hex();
+    let name = format!("{}--{}", start.trim_end_matches('-'), &hash[..16]);
+    name.parse::<Name>().map_err(|error| error.to_string())
+}
+
+/// The digest of the image that a name means among the records of one project. `None`: the project keeps no such image.
+pub fn resolve(records: &Records, name: &str) -> Option<String> {
+    resolve_as(records, name, None)
+}
+
+/// The same, but `former` stays if the repository still has it.
+fn resolve_as(records: &Records, name: &str, former: Option<&str>) -> Option<String> {
+    let (project, name) =
+        (records.only_project().unwrap_or(DEFAULT_PROJECT), Reference::parse(name).ok()?);
+    let id = record_name(project, full_name::short(&name.repository, project)).ok()?;
+    let found = &records.get_live(Image::NAME, id.as_str())?.json;
+    let kept = serde_json::from_slice::<RecordOf<Image>>(found).ok()?.status;
+    let is_ours =
+        name.is_of_cluster() || name.host.as_ref().is_some_and(|it| kept.hosts.contains(it));
+    let found = former.and_then(|digest| kept.find(digest)).or_else(|| kept.find(name.version()));
+    found.filter(|_| is_ours).map(|(digest, _)| digest.clone())
+}
+
+/// Gives a command the digests of the kept images in which it runs. A rerun keeps those of its original.
+pub(crate) fn pin_command(records: &Records, spec: &mut CommandSpec) {
+    if let Some(image) = &mut spec.image {
+        image.digest = resolve_as(records, &image.name, image.digest.as_deref());
+    }
+    spec.transform.iter_mut().for_each(|work| pin_model(records, &mut work.model));
+}
+
+/// The same for the programs of a model.
+pub(crate) fn pin_model(records: &Records, model: &mut ModelFact) {
+    model.programs_mut().for_each(|program| pin_command(records, program));
+}
+
+/// Gives new replicas of a model the images of those that run.
+pub(crate) fn keep_pins(former: &ModelFact, model: &mut ModelFact) {
+    for (former, program) in former.programs().zip(model.programs_mut()) {
+        if let (Some(former), Some(image)) = (&former.image, &mut program.image) {
+            image.digest.clone_from(&former.digest);
+        }
+    }
+}
+
+impl Kind for Image {
+    const NAME: &'static str = "image";
+    const COLUMNS: &'static [&'static str] = &["repository", "tagged", "images", "bytes"];
+    const IS_ACTIVE: bool = false;
+    const FIRST: [&'static str; 2] = [
+        "The cluster keeps container images, and runs them on every worker. Push one, or build it with:",
+        "cluster build . -t trainer",
+    ];
+    type Spec = RepositorySpec;
+    type Status = Repository;
+
+    fn admit(
+        record: &mut RecordOf<Self>,
+        _former: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        let name = record.spec.repository.clone();
+        let expected = record_name(record.project(), &name).map_err(Refusal::Invalid)?;
+        if expected != record.name {
+            let text = format!("the record of the image `{name}` must have the name `{expected}`");
+            return Err(Refusal::Invalid(text));
+        }
+        match record.spec.edit.take() {
+            None => {}
+            Some(Edit::Remove(version)) => {
+                let missing = || {
+                    Refusal::NotFound(format!(
+                        "image `{name}` has no tag or digest `{version:.80}`"
+                    ))
+                };
+                record.status.remove(&version).ok_or_else(missing)?;
+            }
+            Some(Edit::Put { digest, image, hosts }) => {
+                let mut digests = image.parts.iter().chain([&digest]);
+                digests.try_for_each(|it| check_digest(it).map(drop)).map_err(Refusal::Invalid)?;
+                image.tags.iter().try_for_each(|it| check_tag(it)).map_err(Refusal::Invalid)?;
+                record.status.put(digest, Stored { pushed_ms: view.now.0, ..image }, hosts);
+                if json!(record.status).to_string().len() > STATUS_BYTES_MAX {
+                    return Err(Refusal::Invalid(format!(
+                        "the repository `{name}` is full, with {} images: delete some, or use another name",
+                        record.status.images.len() - 1
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let images = &record.status.images;
+        let bytes = images.values().fold(0_u64, |sum, image| sum.saturating_add(image.bytes));
+        let tags = Vec::from_iter(record.status.tags()).join(" ");
+        let values =
+            [json!(record.spec.repository), json!(tags), json!(images.len()), json!(bytes)];
+        Row::new(Phase::Succeeded, "created", record.created_ms, None)
+            .with(Self::COLUMNS.iter().zip(values))
+    }
+}
