@@ -3,6 +3,7 @@
 //! The worker writes an [`ExecPlan`] to its standard input, so that no secret is in a command line.
 
 mod arguments;
+pub(crate) mod build;
 mod cache;
 mod confinement;
 pub(crate) mod container;
@@ -36,7 +37,7 @@ use api::config::StoreSection;
 use api::protocol::environment::APART_VARIABLE;
 use api::provenance::Packages;
 use api::spec::buckets::Selection;
-use api::spec::command::GIT_SECRET;
+use api::spec::command::{BUILD_MODULE, GIT_SECRET};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -208,6 +209,11 @@ pub enum ExecError {
         "cannot give the run a working folder of its own: {0}; with --shared-folder it needs none"
     )]
     Working(io::Error),
+    /// The host lacks what the build of an image needs.
+    #[error(
+        "cannot build an image on this host: {0}; allow user namespaces there, or choose another host with --host-label"
+    )]
+    Build(io::Error),
     /// It cannot be cut off from the network.
     #[error("network isolation: {0}")]
     Network(io::Error),
@@ -492,6 +498,9 @@ impl ExecPlan {
                 Some(variables) => environment.extend(variables),
                 None => std::process::exit(0),
             }
+        }
+        if own_module.is_some_and(|module| module.name == BUILD_MODULE) {
+            build::enter().map_err(ExecError::Build)?;
         }
         let program = argv.first().cloned().unwrap_or_default();
         let mut command = Command::new(&program);

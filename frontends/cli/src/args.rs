@@ -34,7 +34,7 @@ pub use hosts::{Certs, CoordinatorArgs, Env, Invite, Join, WorkerArgs};
 pub use install::{Completions, Example, Manual};
 pub use launch::{Launch, LaunchPlace};
 pub use plan::Plan;
-pub use queue::{QuotaFlags, label};
+pub use queue::{QueueFlags, QuotaFlags, label};
 pub use replay::{ChaosReplay, ChaosSample, Costs, Scale};
 pub use resources::Resources;
 pub use run::Run;

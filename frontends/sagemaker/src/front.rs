@@ -109,6 +109,11 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
                 let (operation, request) = parse(&head.headers, &body)?;
                 Ok(json(&scaling::answer(Call::new(&api, &caller, &operation, &request)).await?))
             }
+            "codebuild" => {
+                let (operation, request) = parse(&head.headers, &body)?;
+                let call = Call::new(&api, &caller, &operation, &request);
+                Ok(json(&crate::codebuild::answer(call).await?))
+            }
             "sns" => Ok(crate::topics::answer(&caller, &body)),
             "sts" | "iam" if body.len() > sizes::TEXT_BYTES_MAX => {
                 Err(ApiError::validation(format!(

@@ -9,6 +9,7 @@
 mod buckets;
 mod built_in;
 mod channels;
+mod codebuild;
 mod context;
 mod error;
 mod fingerprint;

@@ -314,18 +314,26 @@ fn file_steps() -> Vec<sock_filter> {
     steps.chain(names.flatten()).collect()
 }
 
+fn steps_for(calls: &[c_long], action: u32) -> impl Iterator<Item = sock_filter> {
+    calls.iter().flat_map(move |call| [compare(*call as u32, 0, 1), end(action)])
+}
+
 fn server_steps() -> Vec<sock_filter> {
-    let mut filter = Vec::new();
-    let mut add = |calls: &[c_long], action| {
-        filter.extend(calls.iter().flat_map(|call| [compare(*call as u32, 0, 1), end(action)]));
-    };
-    add(&[libc::SYS_bind, libc::SYS_connect], libc::SECCOMP_RET_USER_NOTIF);
-    // Servers such as nginx change to `nobody`, whom an ordinary user's namespace lacks. Error 0 means success.
+    let calls = steps_for(&[libc::SYS_bind, libc::SYS_connect], libc::SECCOMP_RET_USER_NOTIF);
+    calls.chain(user_steps()).collect()
+}
+
+/// Programs such as nginx and dpkg need other users, whom an ordinary user's namespace lacks. Error 0 means success.
+fn user_steps() -> Vec<sock_filter> {
     let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    if geteuid().is_root() && users.split_whitespace().skip(2).eq(["1"]) {
-        add(USER_CALLS, libc::SECCOMP_RET_ERRNO);
-    }
-    filter
+    let is_only = geteuid().is_root() && users.split_whitespace().skip(2).eq(["1"]);
+    steps_for(if is_only { USER_CALLS } else { &[] }, libc::SECCOMP_RET_ERRNO).collect()
+}
+
+/// If root is the only user of this namespace, changes of users and owners succeed from now on, and do nothing.
+pub(super) fn ignore_changes_of_users() -> io::Result<()> {
+    let steps = user_steps();
+    if steps.is_empty() { Ok(()) } else { Calls::install(filter(steps)).map(drop) }
 }
 
 /// A field of what the kernel says about a thread.

@@ -11,6 +11,9 @@ pub struct Env {
     /// Name of the user whose keys are printed [default: the one who calls this].
     #[arg(long)]
     pub user: Option<String>,
+    /// Also put a `docker` on the PATH that builds, tags and pushes in the cluster, without a Docker daemon.
+    #[arg(long)]
+    pub docker: bool,
 }
 
 /// `cluster certs`.

@@ -55,7 +55,7 @@ impl<T: FromStr> FromStr for OrNone<T> {
 }
 
 /// When and where a command runs.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct QueueFlags {
     /// It starts before work with a lower priority, and preempts that if it has no room: -1000 to 1000.
     #[arg(long, default_value_t = 0, value_name = "N", allow_negative_numbers = true)]

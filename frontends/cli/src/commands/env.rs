@@ -135,6 +135,10 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
              may be a stranger's: unset them"
         );
     }
+    if args.docker {
+        let bin = settings.with_file_name("bin");
+        variables.extend(super::build::docker::install(global, &access, &bin)?);
+    }
     variables.extend(for_mlflow);
     if global.json {
         output::json(&variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>());

@@ -34,7 +34,7 @@ const GROUPS: &[Group] = &[
             ("submit digits/job.toml --follow", "Train a model from a job file"),
             ("run -- python3 train.py", "Run your own program"),
         ],
-        others: "algorithms plan tune resume rerun checkpoints checkpoint",
+        others: "algorithms build plan tune resume rerun checkpoints checkpoint",
         example: "resume digits",
     },
     Group {

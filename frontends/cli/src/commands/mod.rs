@@ -6,6 +6,7 @@ mod algorithms;
 mod audit;
 pub mod backup;
 pub mod bench;
+mod build;
 mod capacity;
 mod certs;
 mod chaos;
@@ -177,6 +178,8 @@ pub enum Command {
     Plan(args::Plan),
     /// Run any command on the cluster, print its output and return its exit code.
     Run(args::Run),
+    /// Build a Dockerfile on a worker, and keep the image in the cluster.
+    Build(Box<build::Build>),
     /// Prepare a table with the steps of a flow.toml: clean, join, encode, scale and split it.
     #[command(subcommand)]
     Flow(flow::FlowCommand),
@@ -379,6 +382,9 @@ pub enum Command {
     Completions(args::Completions),
     /// Write the manual pages to a folder.
     Manual(args::Manual),
+    /// The program `docker` of `cluster env --docker`.
+    #[command(hide = true)]
+    Docker(build::docker::Words),
     /// One process of a command; started by a worker.
     #[command(hide = true)]
     Exec,
@@ -443,6 +449,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Plan(args) => plan::show(global, &args).await,
         Command::Resume(args) => submit::resume(global, &args).await,
         Command::Run(args) => run::run(global, &args).await,
+        Command::Build(args) => build::build(global, &args).await,
+        Command::Docker(words) => build::docker::run(global, words).await,
         Command::Flow(command) => flow::execute(global, command).await,
         Command::Trigger(command) => trigger::execute(global, command).await,
         Command::Pipeline(command) => pipeline::execute(global, command).await,

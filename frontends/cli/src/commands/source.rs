@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
 use api::spec::command::SourceId;
-use ignore::{DirEntry, WalkBuilder};
+use ignore::{DirEntry, Walk, WalkBuilder};
 use indicatif::{ProgressBar, ProgressStyle};
 use store::{Store, Tree, largest, save_source};
 use worker::{IGNORE_FILE, source_files};
@@ -69,17 +69,31 @@ pub(super) async fn send_tree(
 
 /// What is sent to this cluster.
 pub(super) fn list_for(folder: &Path, access: &Access) -> Result<Tree> {
+    list(folder, &secrets(access))
+}
+
+/// The folders with the keys of this cluster.
+pub(super) fn secrets(access: &Access) -> [PathBuf; 2] {
     let secrets = [&access.token_file, &access.tls.key].map(|path| path.parent().unwrap_or(path));
-    list(folder, &secrets.map(|path| path.canonicalize().unwrap_or_default()))
+    secrets.map(|path| path.canonicalize().unwrap_or_default())
+}
+
+/// The folder of a cluster is never sent.
+pub(super) fn is_wanted(entry: &DirEntry) -> bool {
+    let is_cluster = |path: &Path| path.join(CLIENT_FILE).is_file() && path.join("store").is_dir();
+    entry.file_name() != DIR_DEFAULT && !is_cluster(entry.path())
 }
 
 /// What is sent: everything except what `.gitignore` and `.clusterignore` name. `secrets`: the folders with the keys of
 /// the cluster. Of these, and of all that `certs` or `login` has written, only files that others may read are sent.
 fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
+    list_walk(folder, source_files(folder, is_wanted), secrets)
+}
+
+/// The same with other rules for what is ignored.
+pub(super) fn list_walk(folder: &Path, walk: Walk, secrets: &[PathBuf]) -> Result<Tree> {
     let mut tree = Tree::default();
-    let is_cluster = |path: &Path| path.join(CLIENT_FILE).is_file() && path.join("store").is_dir();
-    let is_wanted = move |it: &DirEntry| it.file_name() != DIR_DEFAULT && !is_cluster(it.path());
-    for entry in source_files(folder, is_wanted) {
+    for entry in walk {
         let entry = entry.map_err(unreadable)?;
         let path = entry.path();
         let is_secret = || {

@@ -74,7 +74,7 @@ pub(crate) async fn created(
 ) -> Result<Vec<Map<String, Value>>> {
     let filter = address.map(|it| Condition::new("title", Operator::Equal, it));
     let mut all = api.client.records(Artifact::NAME, Vec::from_iter(filter)).await?;
-    all.retain(|it| !crate::tracking_servers::is_server(it));
+    all.retain(|it| !crate::tracking_servers::is_server(it) && !crate::codebuild::is_project(it));
     Ok(all.into_iter().map(|it| document(caller, it)).collect())
 }
 

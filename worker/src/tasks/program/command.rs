@@ -11,10 +11,10 @@ use api::protocol::events::ModelFact;
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::TaskResources;
 use api::spec::command::{
-    Apart, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
+    Apart, BUILD_MODULE, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
     RANK_SOCKET_VARIABLE,
 };
-use api::{Rank, TaskId};
+use api::{Rank, Secret, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
 use store::Identity;
@@ -402,6 +402,17 @@ impl Site<'_> {
         }
         if spec.app {
             secrets.insert(SECRET_VARIABLE.to_owned(), given.app.reveal().to_owned());
+        }
+        if spec.module() == Some(BUILD_MODULE) {
+            let project = tenancy.map_or("default", |it| it.reach.project.as_str());
+            let url = shared.access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
+            let key = client.map(|client| Secret::new(client.key.clone()));
+            secrets.extend(crate::exec::build::variables(
+                &self.cache("builds").0.join(project),
+                &shared.folders.changes(self.task),
+                url,
+                key.as_ref().unwrap_or(&given.tracking),
+            ));
         }
         match tenancy.zip(client) {
             Some((tenancy, client)) => tenancy.add_credentials(spec, client, shared, &mut secrets),

@@ -1,0 +1,43 @@
+"""The source of a build of CodeBuild, as `sm-docker build` sends it: a zip file with a `buildspec.yml`."""
+
+import os
+import re
+import shlex
+import zipfile
+from pathlib import Path
+
+from . import BuildError
+
+# A build needs no login, and its image is in the registry at once.
+NEEDLESS = re.compile(r"echo\b|\$\(aws ecr get-login |docker (tag|push) ")
+
+
+def unpack(source: Path, folder: Path) -> list[str]:
+    """Returns the arguments of its `docker build`."""
+    try:
+        with zipfile.ZipFile(next(source.iterdir()) if source.is_dir() else source) as archive:
+            for member in archive.infolist():
+                path = archive.extract(member, folder)
+                if mode := member.external_attr >> 16 & 0o777:
+                    os.chmod(path, mode)
+            # The last one of that name: the user's folder may have one, too.
+            text = archive.read("buildspec.yml").decode(errors="replace")
+    except (zipfile.BadZipFile, KeyError, StopIteration):
+        raise BuildError(
+            "the source is no zip file with a buildspec.yml: use `sm-docker build`"
+        ) from None
+    commands = [
+        line
+        for line in re.findall(r"^\s*- +(.*\S)", text, re.MULTILINE)
+        if not NEEDLESS.match(line)
+    ]
+    if len(commands) != 1 or not commands[0].startswith(
+        "docker build -t $IMAGE_REPO_NAME:$IMAGE_TAG "
+    ):
+        raise BuildError(
+            "only the buildspec.yml of `sm-docker build` runs here: use `cluster build` or `cluster run`"
+        )
+    try:
+        return shlex.split(os.path.expandvars(commands[0]))[2:]
+    except ValueError as error:
+        raise BuildError(f"`{commands[0]}`: {str(error).lower()}") from None

@@ -1,0 +1,125 @@
+"""Reads as much of a Dockerfile as is needed to find its base images, and the line of a step. buildah runs it."""
+
+import re
+import shlex
+from dataclasses import dataclass, field
+
+from . import BuildError
+
+VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:(:?[-+])([^{}]*))?\})")
+HEREDOC = re.compile(r"""(?:^|\s)<<-?["']?([A-Za-z_]\w*)""")
+SOURCE = re.compile(r"^--from=(.+)|^--mount=(?:.*,)?from=([^,]+)")
+
+
+@dataclass
+class Instruction:
+    line: int
+    text: str
+
+    @property
+    def words(self) -> list[str]:
+        first, *others = self.text.split()
+        return [first.upper(), *others]
+
+
+@dataclass
+class Stage:
+    name: str
+    # Its base image as it is written, and with the values of the arguments.
+    written: str
+    base: str
+    steps: list[Instruction] = field(default_factory=list)
+    # The images and stages that it uses, with their lines.
+    sources: dict[str, int] = field(default_factory=dict)
+
+
+def instructions(text: str) -> list[Instruction]:
+    text = text.removeprefix("\ufeff")
+    escape = "`" if re.match(r"(#.*=.*\n)*?#\s*escape\s*=\s*`", text, re.IGNORECASE) else "\\"
+    found: list[Instruction] = []
+    continues = False
+    heredocs: list[str] = []
+    for number, line in enumerate((line.rstrip() for line in text.split("\n")), 1):
+        if heredocs:
+            heredocs = heredocs[line.strip() == heredocs[0] :]
+        elif line and not line.lstrip().startswith("#"):
+            if not continues:
+                found.append(Instruction(number, ""))
+            continues = line.endswith(escape)
+            found[-1].text += line.removesuffix(escape)
+            heredocs = [] if continues else HEREDOC.findall(found[-1].text)
+            # Otherwise it is no here-document, but such as a shift.
+            heredocs = [end for end in heredocs if re.search(rf"^\s*{end}\s*$", text, re.MULTILINE)]
+    return [one for one in found if one.text.strip()]
+
+
+def expand(word: str, values: dict[str, str]) -> str:
+    def replace(found: re.Match[str]) -> str:
+        name, rule, other = found[1] or found[2], found[3] or "", found[4] or ""
+        is_set = bool(values.get(name)) if ":" in rule else name in values
+        if "+" in rule:
+            return expand(other, values) if is_set else ""
+        return values[name] if is_set else expand(other, values)
+
+    return VARIABLE.sub(replace, word.strip("\"'"))
+
+
+def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
+    """`arguments`: those of --build-arg."""
+    found: list[Stage] = []
+    values: dict[str, str] = {}
+    for step in instructions(text):
+        verb, *words = step.words
+        if verb == "FROM":
+            image, *rest = [word for word in words if not word.startswith("--")] or [""]
+            base = expand(image, values)
+            found.append(
+                Stage(rest[-1].lower() if rest else "", image, base, [], {base: step.line})
+            )
+        elif not found:
+            if verb != "ARG":
+                raise BuildError(
+                    f"line {step.line} of the Dockerfile: found `{verb:.40}`, expected FROM or ARG"
+                )
+            try:
+                declared = [word.partition("=") for word in shlex.split(" ".join(words))]
+            except ValueError as error:
+                raise BuildError(
+                    f"line {step.line} of the Dockerfile: {str(error).lower()}"
+                ) from None
+            for name, has_value, value in declared:
+                if has_value or name in arguments:
+                    values[name] = arguments.get(name, expand(value, values))
+            continue
+        for word in words if verb in ("COPY", "RUN") else []:
+            if not word.startswith("--"):
+                break
+            if source := SOURCE.match(word):
+                found[-1].sources.setdefault(
+                    expand(source[1] or source[2], arguments | values), step.line
+                )
+        found[-1].steps.append(step)
+    if not found:
+        raise BuildError(
+            "the Dockerfile has no FROM: begin it with the base image, or with `FROM scratch`"
+        )
+    return found
+
+
+def bases(found: list[Stage], target: str | None) -> dict[str, int]:
+    """The images that the target needs, with their lines."""
+    names = [stage.name for stage in found]
+    if target and target.lower() not in names:
+        known = ", ".join(filter(None, names)) or "none with a name"
+        raise BuildError(f"--target {target}: the Dockerfile has no such stage; it has {known}")
+    needed = {names.index(target.lower()) if target else len(found) - 1}
+    images: dict[str, int] = {}
+    for at in reversed(range(len(found))):
+        for source, line in found[at].sources.items() if at in needed else []:
+            if source and source.lower() in names[:at]:
+                needed.add(names.index(source.lower()))
+            elif source.isdecimal() and int(source) < at:
+                needed.add(int(source))
+            elif source != "scratch":
+                images[source] = line
+    return images
