@@ -217,6 +217,16 @@ fn model_cards_keep_their_versions_and_are_found_and_exported() {
 }
 
 #[test]
+fn lambda_functions_are_called_and_are_cached_steps() {
+    check_with("COHORT_TEST_SAGEMAKER", "functions");
+}
+
+#[test]
+fn inference_components_share_an_endpoint_and_stop_with_it() {
+    check_with("COHORT_TEST_SAGEMAKER", "components");
+}
+
+#[test]
 fn buckets_have_listings_ranges_parts_checksums_and_presigned_urls() {
     check("buckets");
 }

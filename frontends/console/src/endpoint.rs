@@ -73,6 +73,18 @@ fn minutes(visit: &Visit) -> u64 {
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let endpoint: EndpointRecord = entry.record()?;
+    if endpoint.spec.is_host() {
+        let all = all(visit).await?;
+        let own = all.iter().filter(|it| it.spec.host() == Some(endpoint.id.as_str()));
+        let rows = html! { @for it in own { tr {
+            th scope="row" { a href=(path_of(KIND_ENDPOINT, &it.id)) { (it.id) } }
+            td { (it.status.phase) }
+            td.prose { (parts::sentence(&it.status.reason)) }
+        } } };
+        let title = "Inference components";
+        page.body = card(title, parts::table(title, ["Component", "State", "Reason"], rows));
+        return Ok(());
+    }
     let (name, status, shown) = (segment(&endpoint.id), &endpoint.status, minutes(visit));
     let (mut rows, mut is_ready) = (Vec::new(), true);
     let waiting = visit.client.queue().await.unwrap_or_default().waiting;
@@ -119,6 +131,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     // Each update would ask a replica again, and keep it from becoming idle.
     page.is_live &= visit.query.get(call::ASKS).is_none();
     page.body = html! {
+        @if let Some(host) = endpoint.spec.host() { p { "An inference component of " a href=(path_of(KIND_ENDPOINT, host)) { (host) } "." } }
         @if let Some(failure) = &status.failure { p.notice.warning { "The last failure: " (parts::sentence(failure)) } }
         (call::section(visit, &endpoint, is_ready).await?)
         (card("Variants", parts::table("Variants", header, html! { @for row in rows { (row) } })))

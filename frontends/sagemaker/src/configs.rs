@@ -58,8 +58,10 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
 pub(crate) async fn config(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     check(request)?;
     endpoints::rollout::check_shadow(request)?;
-    for variant in endpoints::rollout::variants(request) {
-        models::find(api, caller, text(variant, "ModelName")).await?;
+    for name in
+        endpoints::rollout::variants(request).iter().filter_map(|it| it["ModelName"].as_str())
+    {
+        models::find(api, caller, name).await?;
     }
     let spec = EndpointConfigSpec { request: without_tags(request) };
     resources::new::<EndpointConfig>(
@@ -111,8 +113,19 @@ fn check(request: &Value) -> Result<()> {
         return Err(ApiError::validation("at least one variant must have a weight above 0"));
     }
     variants().try_for_each(endpoints::serverless::check)?;
-    values::refuse(&[(
-        "a variant without ModelName",
-        variants().any(|one| one["ModelName"].is_null()),
-    )])
+    let all = endpoints::rollout::variants(request);
+    if all.iter().all(|one| one["ModelName"].is_string()) {
+        return Ok(());
+    }
+    let is_plain = |one: &&Value| one["ModelName"].is_null() && one["ServerlessConfig"].is_null();
+    let has_more = request["DataCaptureConfig"]["EnableCapture"] == true
+        || request["AsyncInferenceConfig"].is_object()
+        || request["ShadowProductionVariants"][0].is_object();
+    match all.iter().all(is_plain) && !has_more {
+        true => Ok(()),
+        false => Err(ApiError::validation(
+            "a variant without ModelName is for inference components: its configuration can have no other model, \
+             shadow, capture, queue or ServerlessConfig",
+        )),
+    }
 }

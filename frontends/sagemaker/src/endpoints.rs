@@ -11,7 +11,7 @@ use api::protocol::command::{Apply, Command};
 use api::records::{Desired, KIND_ENDPOINT, Phase};
 use client::Optional;
 use coordinator_core::kinds::endpoint::{
-    Deployment, Edit, Endpoint, EndpointRecord, EndpointSpec, VariantSpec,
+    Deployment, Edit, Endpoint, EndpointRecord, EndpointSpec, Pool, VariantSpec,
 };
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
@@ -25,11 +25,11 @@ use crate::values::{self, name_of, seconds, text};
 use crate::{configs, instances, models};
 
 /// Longest time for a change, in seconds, besides the times that its configuration allows.
-const CHANGE_SECONDS_MAX: u64 = 30 * 60;
+pub(crate) const CHANGE_SECONDS_MAX: u64 = 30 * 60;
 /// The time within which a container must pass its health check, and SageMaker's default for it.
-const PING_LIMIT: (&str, u64) = ("ContainerStartupHealthCheckTimeoutInSeconds", 8 * 60);
+pub(crate) const PING_LIMIT: (&str, u64) = ("ContainerStartupHealthCheckTimeoutInSeconds", 8 * 60);
 /// The values of `EndpointStatus`, and their phases.
-const STATUSES: &[(&str, &[Phase])] = &[
+pub(crate) const STATUSES: &[(&str, &[Phase])] = &[
     ("Creating", &[Phase::Starting]),
     ("Deleting", &[Phase::Stopping]),
     ("Failed", &[Phase::Failed]),
@@ -50,6 +50,7 @@ pub(crate) const ENDPOINT: Resource<Endpoint> = Resource {
     statuses: STATUSES,
     missing: (INVALID, "Could not find endpoint \"{arn}\"."),
     taken: Some((INVALID, "Cannot create already existing endpoint \"{arn}\".")),
+    is_shown: |it| it.spec.component.is_none(),
     ..Resource::new("Endpoint", "endpoint", "Endpoints")
 };
 
@@ -88,18 +89,25 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
             change(api, caller, name, |endpoint| reweigh(endpoint, request)).await
         }
         "DeleteEndpoint" => {
-            let id = ENDPOINT.find(api, caller, name).await?.id;
-            let stop = Command::Stop { kind: KIND_ENDPOINT.into(), name: id.clone() };
-            api.client.execute::<IgnoredAny>(&stop).await.optional()?;
-            // So that an endpoint of this name can be created at once.
-            wait(api, &id, |newer| newer.desired == Desired::Running).await.map(|()| json!({}))
+            delete(api, &ENDPOINT.find(api, caller, name).await?.id).await.map(|()| json!({}))
         }
         "ListEndpoints" => {
-            values::list(api, request, &ENDPOINT.listing(), |endpoint| summary(caller, &endpoint))
-                .await
+            let summaries = |page: Vec<EndpointRecord>| {
+                let shown = page.iter().filter(|it| (ENDPOINT.is_shown)(it));
+                std::future::ready(Ok(shown.map(|it| summary(caller, it)).collect()))
+            };
+            values::list_pages(api, request, &ENDPOINT.listing(), summaries).await
         }
         _ => describe(api, caller, name).await,
     }
+}
+
+/// Stops an endpoint or a component.
+pub(crate) async fn delete(api: &Api, id: &str) -> Result<()> {
+    let stop = Command::Stop { kind: KIND_ENDPOINT.into(), name: id.to_owned() };
+    api.client.execute::<IgnoredAny>(&stop).await.optional()?;
+    // So that an endpoint of this name can be created at once.
+    wait(api, id, |newer| newer.desired == Desired::Running).await
 }
 
 /// What a step of a pipeline applies: it creates the endpoint, or updates it.
@@ -123,16 +131,22 @@ async fn wait(api: &Api, id: &str, is_done: fn(&EndpointRecord) -> bool) -> Resu
 async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deployment> {
     let name = text(request, "EndpointConfigName");
     let config = configs::find(api, caller, name).await?.spec.request;
-    let (mut variants, mut allowed) = (Vec::new(), 0);
+    let (mut variants, mut pools, mut allowed) = (Vec::new(), Vec::new(), 0);
     for asked in rollout::variants(&config) {
-        let model = models::version(api, caller, text(asked, "ModelName")).await?;
         let replicas = count(&asked["InitialInstanceCount"]).unwrap_or(1).max(1);
+        let (name, instance) = (text(asked, "VariantName"), instances::of(api, asked));
+        let ping_seconds = asked[PING_LIMIT.0].as_u64().or(Some(PING_LIMIT.1));
+        let Some(model) = asked["ModelName"].as_str() else {
+            pools.push(Pool { name: name.to_owned(), instances: replicas, instance, ping_seconds });
+            continue;
+        };
+        let model = models::version(api, caller, model).await?;
         variants.push(VariantSpec {
             replicas,
             weight: asked["InitialVariantWeight"].as_f64().unwrap_or(1.0),
-            instance: instances::of(api, asked),
-            ping_seconds: asked[PING_LIMIT.0].as_u64().or(Some(PING_LIMIT.1)),
-            ..VariantSpec::new(text(asked, "VariantName"), model)
+            instance,
+            ping_seconds,
+            ..VariantSpec::new(name, model)
         });
         // In an update, one replica starts after another.
         let limits = [PING_LIMIT.0, "ModelDataDownloadTimeoutInSeconds"];
@@ -159,12 +173,12 @@ async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deplo
         limits: serverless::limits(&config),
         config: Some(name.to_owned()),
         variants,
-        pools: Vec::new(),
+        pools,
         limit_seconds,
     })
 }
 
-fn count(member: &Value) -> Option<u32> {
+pub(crate) fn count(member: &Value) -> Option<u32> {
     member.as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
@@ -225,7 +239,7 @@ fn is_settled(endpoint: &EndpointRecord) -> bool {
     matches!(status(endpoint), "InService" | "Failed")
 }
 
-fn check_settled(endpoint: &EndpointRecord) -> Result<()> {
+pub(crate) fn check_settled(endpoint: &EndpointRecord) -> Result<()> {
     let text = || format!("Cannot update in-progress endpoint \"{}\".", title(endpoint));
     is_settled(endpoint).then_some(()).ok_or_else(|| ApiError::validation(text()))
 }
@@ -239,9 +253,10 @@ pub(crate) fn config(endpoint: &EndpointRecord) -> Option<&str> {
     endpoint.status.config.as_deref().or(endpoint.spec.deployment.config.as_deref())
 }
 
-fn status(endpoint: &EndpointRecord) -> &'static str {
+pub(crate) fn status(endpoint: &EndpointRecord) -> &'static str {
     match endpoint.status.phase {
         _ if endpoint.desired != Desired::Running => "Deleting",
+        Phase::Stopping => "Deleting",
         Phase::Failed => "Failed",
         Phase::Running if endpoint.status.is_changing() => "Updating",
         Phase::Running => "InService",
@@ -256,12 +271,23 @@ fn summary(caller: &Caller, endpoint: &EndpointRecord) -> Map<String, Value> {
     members
 }
 
-async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
-    let mut endpoint = ENDPOINT.find(api, caller, name).await?;
-    if caller.asks != Asks::Once && !is_settled(&endpoint) {
-        wait(api, &endpoint.id, is_settled).await?;
-        endpoint = ENDPOINT.find(api, caller, name).await?;
+/// Finds an endpoint or a component, and waits for the end of its change if the caller would only ask again much later.
+pub(crate) async fn settled(
+    api: &Api,
+    caller: &Caller,
+    of: &Resource<Endpoint>,
+    name: &str,
+) -> Result<EndpointRecord> {
+    let endpoint = of.find(api, caller, name).await?;
+    if caller.asks == Asks::Once || is_settled(&endpoint) {
+        return Ok(endpoint);
     }
+    wait(api, &endpoint.id, is_settled).await?;
+    of.find(api, caller, name).await
+}
+
+async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
+    let endpoint = settled(api, caller, &ENDPOINT, name).await?;
     let (mut reply, status) = (summary(caller, &endpoint), &endpoint.status);
     reply.insert("EndpointConfigName".into(), config(&endpoint).unwrap_or(title(&endpoint)).into());
     if let Some(failure) = &status.failure {
@@ -286,6 +312,9 @@ async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
         serverless::describe(&mut summary, &endpoint.spec, variant, desired);
         variants.push(summary);
     }
+    variants.extend(endpoint.spec.deployment.pools.iter().map(|Pool { name, instances, .. }| {
+        json!({ "VariantName": name, "CurrentInstanceCount": instances, "DesiredInstanceCount": instances })
+    }));
     if !variants.is_empty() {
         reply.insert("ProductionVariants".into(), variants.into());
     }

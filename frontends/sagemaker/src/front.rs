@@ -78,6 +78,9 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
             let call = Call::new(&api, &caller, &operation, &request);
             return Ok(json(&athena::answer(call).await?));
         }
+        if scope.service == "lambda" {
+            return crate::functions::answer(&api, &caller, &head, &body).await;
+        }
         if scope.service == "scheduler" {
             return Ok(json(&crate::scheduler::answer(&api, &caller, &head, &body).await?));
         }

@@ -1,4 +1,4 @@
-//! STS and IAM, as far as SageMaker's clients ask who they are.
+//! STS and IAM, as far as SageMaker's clients ask who they are. Every role exists and grants nothing, so none is kept.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +23,8 @@ pub(crate) fn answer(caller: &Caller, body: &[u8]) -> Result<Response> {
         .collect();
     let action = fields.get("Action").map(String::as_str).unwrap_or_default();
     let user = if is_name(&caller.user) { caller.user.as_str() } else { "user" };
+    let named =
+        |field: &str| fields.get(field).filter(|it| is_name(it)).map_or(ROLE, String::as_str);
     let role = |name: &str| {
         format!(
             "<Role><Path>/</Path><RoleName>{name}</RoleName><RoleId>AROA{ACCOUNT}</RoleId>\
@@ -35,9 +37,14 @@ pub(crate) fn answer(caller: &Caller, body: &[u8]) -> Result<Response> {
             "<UserId>AROA{ACCOUNT}:{user}</UserId><Account>{ACCOUNT}</Account>\
              <Arn>arn:aws:sts::{ACCOUNT}:assumed-role/{ROLE}/{user}</Arn>"
         ),
-        "GetRole" => {
-            role(fields.get("RoleName").filter(|name| is_name(name)).map_or(ROLE, String::as_str))
-        }
+        "GetRole" | "CreateRole" => role(named("RoleName")),
+        "CreatePolicy" => format!(
+            "<Policy><PolicyName>{0}</PolicyName><Arn>arn:aws:iam::{ACCOUNT}:policy/{0}</Arn></Policy>",
+            named("PolicyName")
+        ),
+        "ListAttachedRolePolicies" => "<IsTruncated>false</IsTruncated><AttachedPolicies/>".into(),
+        "AttachRolePolicy" | "DetachRolePolicy" | "PutRolePolicy" | "DeleteRolePolicy"
+        | "DeleteRole" | "DeletePolicy" => String::new(),
         "SimulatePrincipalPolicy" => {
             let actions = fields.iter().filter(|(name, _)| name.starts_with("ActionNames.member."));
             let allowed = actions.filter(|(_, action)| is_name(action)).map(|(_, action)| {

@@ -14,6 +14,7 @@ mod context;
 mod error;
 mod fingerprint;
 mod front;
+mod functions;
 mod hosting;
 mod identity;
 mod images;
@@ -91,6 +92,7 @@ kinds! {
     mod endpoints: endpoints::ENDPOINT.tagged;
     mod experiments: experiments::tagged;
     mod features: features::tagged;
+    mod inference_components: inference_components::COMPONENT.tagged;
     mod labeling: labeling::JOB.tagged;
     mod lineage;
     mod models: models::tagged;

@@ -157,7 +157,7 @@ pub(crate) fn check(api: &Api, request: &Value) -> Result<()> {
 }
 
 /// What `CreateModel` applies.
-async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
+pub(crate) async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     // Release 2e51e9c accepted the same container in both places.
     let (primary, all) = (&request["PrimaryContainer"], &request["Containers"]);
     if primary.is_object() && all[0].is_object() && (all[0] != *primary || all[1].is_object()) {
@@ -233,7 +233,7 @@ async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<Mod
 
 /// Deletes what `CreateModel` has made; endpoints keep what they serve. Other models may be the only copy of a job's
 /// result, and scripts delete names that they want to use. So these only leave this API.
-async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<()> {
+pub(crate) async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<()> {
     let mut all = api.client.models(Some(&name_of(name)?)).await?;
     model::of_sagemaker(&all).ok_or_else(|| MODEL.missing(caller, name))?;
     all.retain(|one| {

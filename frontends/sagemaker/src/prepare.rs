@@ -3,6 +3,7 @@
 
 use api::protocol::offload::TaskError;
 use coordinator_core::kinds::child::{Child, Request};
+use coordinator_core::kinds::function::INVOKE;
 use serde_json::Value;
 
 use crate::context::{Api, ApiOptions, Caller};
@@ -48,6 +49,7 @@ async fn child(api: &Api, caller: &Caller, operation: &str, request: &Value) -> 
         "CreateTransformJob" => {
             return Ok(Child::Record(transform::apply(api, caller, request).await?));
         }
+        INVOKE => crate::functions::invocation::step(api, caller, request).await?,
         "CreateModel" => return Ok(Child::Record(models::step(api, caller, request).await?)),
         "CreateModelPackage" => return Ok(Child::Record(registry::package(api, request).await?)),
         "CreateEndpointConfig" => {

@@ -20,7 +20,7 @@ const READS: [&str; 9] =
     ["BatchDescribe", "BatchGet", "Describe", "Filter", "Get", "List", "Lookup", "Query", "Search"];
 
 /// Checks the signature of a request, and that its caller may send such requests at all. Also returns the full name of the
-/// endpoint that it calls, if that has one.
+/// endpoint that it calls, if that has one, or that of its inference component.
 pub(crate) async fn admit<'a>(
     options: &ApiOptions,
     head: &'a Parts,
@@ -64,6 +64,7 @@ pub(crate) async fn admit<'a>(
                 404 => runtime::missing(endpoint),
                 _ => refused.into(),
             })?;
+            let id = crate::inference_components::invoked(&pass, &id, &head.headers)?.unwrap_or(id);
             full_name = (id != name.as_str()).then_some(id);
             // Otherwise a mere caller could keep its requests out of the capture.
             if head.headers.contains_key(gateway::PROBE_HEADER) {

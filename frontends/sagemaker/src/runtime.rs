@@ -165,7 +165,7 @@ pub(crate) async fn error_of(caller: &Caller, name: &str, answer: Response) -> R
     error.into_response()
 }
 
-fn invalid(text: impl Into<String>) -> ApiError {
+pub(crate) fn invalid(text: impl Into<String>) -> ApiError {
     ApiError::new(Fault::Invalid.name(), text)
 }
 

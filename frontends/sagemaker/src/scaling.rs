@@ -1,4 +1,4 @@
-//! Translates Application Auto Scaling for the variants of endpoints. Targets, policies and scheduled actions are a part of
+//! Translates Application Auto Scaling for the variants of endpoints, and for inference components. Targets, policies and scheduled actions are a part of
 //! the endpoint's specification, so they end with it.
 
 mod actions;
@@ -23,13 +23,16 @@ const DIMENSION: &str = "ScalableDimension";
 /// Its values for a variant with instances, and for a serverless one.
 const INSTANCES: &str = "sagemaker:variant:DesiredInstanceCount";
 const PROVISIONED: &str = "sagemaker:variant:DesiredProvisionedConcurrency";
+/// That for a component, and how its id begins.
+const COPIES: &str = "sagemaker:inference-component:DesiredCopyCount";
+const COMPONENT: &str = "inference-component/";
 /// A limit of the service.
 const PAGE_DEFAULT: u64 = 50;
 
 /// A variant as the service names it.
 struct Target<'a> {
     caller: &'a Caller,
-    /// `endpoint/NAME/variant/NAME`.
+    /// `endpoint/NAME/variant/NAME`, or `inference-component/NAME`.
     id: &'a str,
     endpoint: &'a str,
     variant: &'a Variant,
@@ -37,7 +40,11 @@ struct Target<'a> {
 
 impl Target<'_> {
     fn dimension(&self) -> &'static str {
-        if self.variant.spec.serving.serverless.is_some() { PROVISIONED } else { INSTANCES }
+        match self.variant.spec.serving.serverless {
+            _ if self.id.starts_with(COMPONENT) => COPIES,
+            Some(_) => PROVISIONED,
+            None => INSTANCES,
+        }
     }
 
     fn arn(&self) -> String {
@@ -84,13 +91,16 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
 
 async fn change(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     require(request, NAMESPACE)?;
-    if request[DIMENSION] != PROVISIONED {
+    if request[DIMENSION] != PROVISIONED && request[DIMENSION] != COPIES {
         require(request, (DIMENSION, INSTANCES))?;
     }
     let id = text(request, "ResourceId");
     let names = id.strip_prefix("endpoint/").and_then(|rest| rest.split_once("/variant/"));
-    let (endpoint, variant) = names.ok_or_else(|| {
-        ApiError::validation(format!("ResourceId `{id}`: expected endpoint/NAME/variant/NAME"))
+    let component = id.strip_prefix(COMPONENT);
+    let (endpoint, variant) = names.or(component.map(|name| (name, ""))).ok_or_else(|| {
+        ApiError::validation(format!(
+            "ResourceId `{id}`: expected endpoint/NAME/variant/NAME or {COMPONENT}NAME"
+        ))
     })?;
     let no_target = || match operation {
         "RegisterScalableTarget" => {
@@ -100,12 +110,13 @@ async fn change(Call { api, caller, operation, request }: Call<'_>) -> Result<Va
     };
     let mut reply = json!({});
     let edit = |EndpointRecord { spec, status, .. }: &mut EndpointRecord| {
-        let target = Target {
-            caller,
-            id,
-            endpoint,
-            variant: status.variant(variant).ok_or_else(no_target)?,
+        let found = match (component, &spec.component) {
+            (None, None) => status.variant(variant),
+            (Some(_), Some(_)) if request[DIMENSION] == COPIES => status.variants.first(),
+            _ => None,
         };
+        let target = Target { caller, id, endpoint, variant: found.ok_or_else(no_target)? };
+        let variant = target.variant.spec.name.as_str();
         require(request, (DIMENSION, target.dimension()))?;
         let scaling = match (operation, spec.scaling.remove(variant)) {
             ("RegisterScalableTarget", known) => {
@@ -187,7 +198,10 @@ async fn describe(api: &Api, caller: &Caller, list: &str, request: &Value) -> Re
         let (spec, endpoint) = (&found.record.spec, title(&found.record));
         for variant in &found.record.status.variants {
             let Some(scaling) = spec.scaling.get(&variant.spec.name) else { continue };
-            let id = format!("endpoint/{endpoint}/variant/{}", variant.spec.name);
+            let id = match spec.component {
+                Some(_) => format!("{COMPONENT}{endpoint}"),
+                None => format!("endpoint/{endpoint}/variant/{}", variant.spec.name),
+            };
             let target = Target { caller, id: &id, endpoint, variant };
             let entries = match list {
                 "ScalableTargets" => vec![(String::new(), summary(&target, scaling))],

@@ -21,7 +21,13 @@ const SHOWN_MAX: usize = 300;
 
 /// Parses a request.
 pub(crate) fn parse(body: &[u8]) -> Result<Value> {
-    scan(body)?;
+    // The service model limits this one.
+    parse_with(body, &["PipelineDefinition"])
+}
+
+/// The same if the texts in some of its members can have any length.
+pub(crate) fn parse_with(body: &[u8], long: &[&str]) -> Result<Value> {
+    scan(body, long)?;
     let request: Value = serde_json::from_slice(body)
         .map_err(|error| ApiError::new("SerializationException", error.to_string()))?;
     for (name, max) in LISTS {
@@ -36,13 +42,13 @@ pub(crate) fn parse(body: &[u8]) -> Result<Value> {
 }
 
 /// Counts without building anything, and stops at the first excess.
-fn scan(body: &[u8]) -> Result<()> {
+fn scan(body: &[u8], long: &[&str]) -> Result<()> {
     let (mut at, mut depth, mut values) = (0, 0_i64, 0);
     // The last text, and the member of the request that is being read.
     let (mut text, mut member): (&[u8], &[u8]) = (&[], &[]);
     while at < body.len() {
-        // The service model limits this one.
-        let text_max = if member == b"PipelineDefinition" { usize::MAX } else { TEXT_BYTES_MAX };
+        let is_long = long.iter().any(|it| it.as_bytes() == member);
+        let text_max = if is_long { usize::MAX } else { TEXT_BYTES_MAX };
         match body[at] {
             b'"' => {
                 let start = at + 1;

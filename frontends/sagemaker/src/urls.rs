@@ -6,7 +6,7 @@ use serde_json::Value;
 /// The members that name an object or a prefix.
 const ADDRESSES: [&str; 3] = ["S3Uri", "S3OutputPath", "ModelDataUrl"];
 /// The members in which the user chooses the names.
-const FREE: [&str; 3] = ["HyperParameters", "StaticHyperParameters", "Environment"];
+const FREE: [&str; 4] = ["HyperParameters", "StaticHyperParameters", "Environment", "Payload"];
 
 /// Writes all addresses of a request as `s3://BUCKET/KEY`.
 pub(crate) fn shorten(request: &mut Value) {

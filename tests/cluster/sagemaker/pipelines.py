@@ -134,7 +134,7 @@ whole = definition(measure, step("Gate", "Condition", gate))
 
 create, named = sagemaker.create_pipeline, {"PipelineName": "Ship", "RoleArn": ROLE}
 for words, wrong in {
-    "Step `Call`: steps of the type `Lambda`": [step("Call", "Lambda", {})],
+    "Step `Call`: steps of the type `EMR`": [step("Call", "EMR", {})],
     "`Nothing`": [measure, step("No", "Fail", {"ErrorMessage": get("Steps.Measure.Nothing")})],
     "cycle": [measure | {"DependsOn": ["Gate"]}, step("Gate", "Condition", gate)],
 }.items():

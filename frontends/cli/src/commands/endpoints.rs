@@ -368,6 +368,9 @@ pub async fn list(global: &Global) -> Result<()> {
             if status.rollout().is_some() && status.newest_variants().contains(variant) {
                 reason = format!("{}; {reason}", status.reason);
             }
+            if let Some(host) = endpoint.spec.host() {
+                reason = format!("a component of `{host}`; {reason}");
+            }
             if let Some(failure) = &endpoint.status.failure {
                 reason = format!("{reason}; the last failure: {failure}");
             }
@@ -388,7 +391,13 @@ pub async fn list(global: &Global) -> Result<()> {
     let header =
         ["name", "model", "state", "ready replicas", "variant", "workload", "requests", "reason"];
     let projects = shown.iter().map(|it| it.project());
-    output::list_of_projects(global, &shown, &header, row, projects, "no endpoints");
+    let hosts = Vec::from_iter(endpoints.iter().filter(|it| it.spec.is_host()));
+    if !shown.is_empty() || hosts.is_empty() {
+        output::list_of_projects(global, &shown, &header, row, projects, "no endpoints");
+    }
+    for host in hosts {
+        output::line(&format!("endpoint `{}`: {}", host.id, host.status.reason));
+    }
     if let Some(url) = http::invocations(&access, &client, "NAME").await? {
         output::line(&format!("send requests to {url}"));
     }

@@ -47,7 +47,7 @@ pub(crate) fn check_shadow(config: &Value) -> Result<()> {
 }
 
 /// The strategy that a request asks for.
-pub(super) fn strategy(request: &Value) -> Result<Option<Strategy>> {
+pub(crate) fn strategy(request: &Value) -> Result<Option<Strategy>> {
     let Some(config) = request.get("DeploymentConfig") else { return Ok(None) };
     let wrong = |why: &str| ApiError::validation(format!("DeploymentConfig: {why}"));
     if request["RetainDeploymentConfig"] == true {
@@ -90,7 +90,7 @@ pub(super) fn strategy(request: &Value) -> Result<Option<Strategy>> {
 }
 
 /// The replicas of a variant that accept requests.
-pub(super) async fn ready(api: &Api, variant: &Variant) -> Result<usize> {
+pub(crate) async fn ready(api: &Api, variant: &Variant) -> Result<usize> {
     let found = api.client.workload(KIND_REPLICAS, variant.workload.as_str()).await.optional()?;
     Ok(found.map_or(0, |it| it.status.replicas.len()))
 }

@@ -14,6 +14,7 @@ use crate::context::Api;
 use crate::error::{ApiError, Result};
 
 /// The group of an endpoint begins with this. All jobs share their groups.
+const COMPONENTS: &str = "/aws/sagemaker/InferenceComponents/";
 const ENDPOINTS: &str = "/aws/sagemaker/Endpoints/";
 /// Most jobs whose streams one request can concern.
 const JOBS_MAX: usize = 10_000;
@@ -46,7 +47,8 @@ pub(super) async fn streams(api: &Api, request: &Value, prefix: &str) -> Result<
             }
         }
     };
-    if let Some((_, name)) = group.and_then(|group| group.split_once(ENDPOINTS)) {
+    let served = group.and_then(|it| it.split_once(ENDPOINTS).or(it.split_once(COMPONENTS)));
+    if let Some((_, name)) = served {
         let endpoint = api.client.record::<Endpoint>(&name.to_lowercase()).await.optional()?;
         let endpoint = endpoint.ok_or_else(missing)?;
         for variant in endpoint.status.all_variants() {

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use api::resources::InstanceSize;
+use coordinator_core::kinds::function::INVOKE;
 use coordinator_core::kinds::pipeline::{
-    Branch, Cache, Condition, Definition, Operator, Parameter, Retry, Step, StepAction, Type,
-    is_expression,
+    ANSWERED, Branch, Cache, Condition, Definition, Operator, Parameter, Retry, Step, StepAction,
+    Type, is_expression,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::properties;
 use crate::error::{ApiError, Result};
+use crate::functions::{invocation, name_in};
 use crate::monitors::checks;
 use crate::sizes::shown;
 use crate::values::{duration_ms, text};
@@ -159,6 +161,20 @@ impl Translated {
                 let outputs = outputs.collect::<Result<_, _>>()?;
                 StepAction::Callback { arguments: arguments.clone(), outputs, timeout_ms: None }
             }
+            "Lambda" => {
+                let function = name_in(required(given, "FunctionArn")?).map_err(|it| it.message)?;
+                let outputs = list(given, ANSWERED)?;
+                outputs
+                    .iter()
+                    .try_for_each(|it| parameter(it, "OutputName", "OutputType").map(drop))?;
+                let event = if arguments.is_null() { json!({}) } else { arguments.clone() };
+                StepAction::Request {
+                    operation: INVOKE.into(),
+                    arguments: json!({ "FunctionName": function, "Payload": event, ANSWERED: outputs }),
+                    name_member: Some(invocation::NAME.into()),
+                    is_unowned: false,
+                }
+            }
             check if checks::TYPES.contains(&check) => {
                 let mut job = arguments.as_object().cloned().unwrap_or_default();
                 job.insert(checks::CHECK.into(), checks::of_step(given)?);
@@ -193,7 +209,7 @@ impl Translated {
         else {
             let known = REQUESTS.map(|(known, ..)| known).join(", ");
             return Err(format!(
-                "steps of the type `{}` cannot run here; expected {known}, QualityCheck, ClarifyCheck, Condition, Fail or Callback",
+                "steps of the type `{}` cannot run here; expected {known}, QualityCheck, ClarifyCheck, Condition, Fail, Callback or Lambda",
                 shown(kind)
             ));
         };
@@ -227,6 +243,9 @@ fn check_request(added: &BTreeMap<String, InstanceSize>, step: &Step) -> Result<
     let StepAction::Request { operation, arguments, name_member, .. } = &step.action else {
         return Ok(());
     };
+    if operation == INVOKE {
+        return Ok(());
+    }
     let mut request = arguments.clone();
     if let Some(member) = name_member {
         request[member] = "name".into();

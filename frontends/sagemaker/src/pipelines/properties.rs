@@ -6,7 +6,10 @@ use api::records::Reference;
 use client::ClientError;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::analysis::Analysis;
-use coordinator_core::kinds::pipeline::{Describe, FILES, Root, Step, StepAction, references};
+use coordinator_core::kinds::function::INVOKE;
+use coordinator_core::kinds::pipeline::{
+    ANSWERED, Describe, FILES, Root, Step, StepAction, references,
+};
 use serde_json::{Value, json};
 
 use crate::automl::candidates::report_paths;
@@ -15,6 +18,7 @@ use crate::error::Result;
 use crate::experiments::trials::Assignment;
 use crate::model::{self, Form};
 use crate::monitors::checks;
+use crate::values::{items, text};
 use crate::{jobs, operations};
 
 /// The properties of a tuning step also have the answer to this operation.
@@ -60,6 +64,9 @@ async fn describe(api: &Api, caller: &Caller, noun: &str, record: &Reference) ->
     if record.kind == Analysis::NAME {
         return checks::describe(api, id).await;
     }
+    if noun == INVOKE {
+        return crate::functions::invocation::describe(api, id).await;
+    }
     if noun == "ModelPackage" {
         return crate::registry::describe(api, caller, id).await;
     }
@@ -100,6 +107,15 @@ pub(super) fn check(value: &Value, steps: &[Step]) -> Result<(), String> {
         };
         let wrong = |problem| format!("unknown property of the step `{}`: {problem}", get.name);
         let keys: Vec<&str> = get.path.iter().map_while(key).collect();
+        if operation == INVOKE {
+            let names =
+                Vec::from_iter(items(&arguments[ANSWERED]).iter().map(|it| text(it, "OutputName")));
+            if get.path.len() == 2 && matches!(keys[..], [ANSWERED, name] if names.contains(&name))
+            {
+                continue;
+            }
+            return Err(wrong(format!("expected one of its {ANSWERED} [{}]", names.join(", "))));
+        }
         match keys[..] {
             [FILES, ..] => continue,
             [REPORTS, name]

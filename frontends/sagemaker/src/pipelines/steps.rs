@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use api::records::Reference;
 use api::spec::command::KIND_COMMAND;
+use coordinator_core::kinds::function::INVOKE;
 use coordinator_core::kinds::pipeline::{
     self, ANSWERED, Answer, OUTCOME, PipelineAnswer, PipelineRun, PipelineSpec, Step, StepAction,
     StepState, StepStatus,
@@ -123,6 +124,13 @@ fn metadata(caller: &Caller, copy: &PipelineSpec, step: &Step, status: &StepStat
             Some(json!({ "RegisterModel": { "Arn": status.properties["ModelPackageArn"] } }))
         }
         StepAction::Start { .. } => status.record.as_ref().and_then(|it| resource(caller, "", it)),
+        StepAction::Request { operation, arguments, .. } if operation == INVOKE => {
+            let outputs = status.properties[ANSWERED].as_object().into_iter().flatten();
+            let arn = crate::functions::arn(caller, text(arguments, "FunctionName"));
+            Some(
+                json!({ "Lambda": { "Arn": arn, ANSWERED: outputs.map(named).collect::<Value>() } }),
+            )
+        }
         StepAction::Request { operation, .. } => {
             status.record.as_ref().and_then(|it| resource(caller, operation, it))
         }

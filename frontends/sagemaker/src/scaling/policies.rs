@@ -39,6 +39,11 @@ const OWN: [(Metric, Option<&str>, &str, Statistic); 4] = [
     ),
     (Metric::Backlog, None, "ApproximateBacklogSizePerInstance", Statistic::Average),
 ];
+/// What components call the first two.
+const OF_COPIES: [(Metric, &str); 2] = [
+    (Metric::Requests, "SageMakerInferenceComponentInvocationsPerCopy"),
+    (Metric::Concurrency, "SageMakerInferenceComponentConcurrentRequestsPerCopyHighResolution"),
+];
 const ADJUSTMENTS: [(&str, Adjustment); 3] = [
     ("ChangeInCapacity", Adjustment::Change),
     ("PercentChangeInCapacity", Adjustment::Percent),
@@ -118,8 +123,10 @@ fn tracking(target: &Target<'_>, name: &str, settings: &Value) -> Result<Policy>
 fn predefined(asked: &Value) -> Result<Metric> {
     let name = text(asked, "PredefinedMetricType");
     let found = OWN.into_iter().find(|(_, predefined, ..)| *predefined == Some(name));
-    found.map(|(metric, ..)| metric).ok_or_else(|| {
-        let all: Vec<&str> = OWN.into_iter().filter_map(|(_, predefined, ..)| predefined).collect();
+    let of_copies = OF_COPIES.into_iter().find(|(_, own)| *own == name).map(|(metric, _)| metric);
+    found.map(|(metric, ..)| metric).or(of_copies).ok_or_else(|| {
+        let all = OWN.into_iter().filter_map(|(_, predefined, ..)| predefined);
+        let all = Vec::from_iter(all.chain(OF_COPIES.map(|(_, name)| name)));
         ApiError::validation(format!(
             "PredefinedMetricType is `{name:.80}`, expected one of {}",
             all.join(", ")

@@ -60,7 +60,7 @@ fn nested_steps_become_branches_and_jobs_join_the_trial() {
 fn a_mistake_is_refused_with_its_step() {
     let get = "/Steps/1/Arguments/ElseSteps/0/Arguments/ErrorMessage/Get";
     for (pointer, value, step, words) in [
-        ("/Steps/0/Type", "Lambda", "Check", "`Lambda` cannot run here"),
+        ("/Steps/0/Type", "EMR", "Check", "`EMR` cannot run here"),
         ("/Steps/0/Arguments/RoleArn", "me", "Check", "at 'roleArn' failed"),
         ("/Steps/0/CacheConfig/ExpireAfter", "soon", "Check", "expected a duration"),
         ("/Steps/0/PropertyFiles/0/OutputName", "x", "Check", "its outputs: report"),
