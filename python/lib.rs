@@ -6,6 +6,7 @@ pub mod automl;
 pub mod flow;
 mod library;
 mod sources;
+pub mod triton;
 
 use std::path::Path;
 use std::sync::OnceLock;

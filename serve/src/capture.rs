@@ -142,6 +142,7 @@ pub(crate) async fn layer(
     let is_invocation =
         matches!(request.uri().path(), "/invocations" | "/v1/chat/completions" | "/v1/completions");
     let is_probe = request.headers().contains_key(gateway::PROBE_HEADER);
+    let is_invocation = is_invocation || request.uri().path().ends_with("/infer");
     if !is_invocation || is_probe || !capture.is_chosen() {
         return next.run(request).await;
     }

@@ -48,7 +48,7 @@ struct ContainerState {
 impl ContainerServer {
     /// Starts a model, and returns when it is ready. `failed` receives from `around`.
     pub(crate) async fn start(
-        front: Front,
+        mut front: Front,
         (fact, exec): (&ModelFact, Value),
         around: Around,
         mut failed: mpsc::Receiver<ServeError>,
@@ -59,6 +59,7 @@ impl ContainerServer {
             started = start(fact, Some(exec), &around) => started?,
             Some(error) = failed.recv() => return Err(error),
         };
+        front.is_triton = crate::triton::is_served(fact);
         let Around { section, metrics, .. } = around;
         let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
         let (stopping, examples) = (front.stopping.clone(), Arc::clone(&front.examples));
@@ -72,12 +73,19 @@ impl ContainerServer {
 
     /// How a transform should ask it.
     pub(crate) async fn preferences(&self) -> Preferences {
-        self.state.container.preferences().await
+        let own = self.state.container.preferences().await;
+        // For Triton, each record is a whole request.
+        Preferences { records_max: self.front.is_triton.then_some(1).or(own.records_max), ..own }
     }
 
     /// Answers until `shutdown`, or until a program ends, which is an error.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) -> Result<(), ServeError> {
-        let router = Router::new()
+        let mut router = Router::new();
+        if self.front.is_triton {
+            router = router.route("/v2", get(describe)).route("/v2/health/{state}", get(ping));
+            router = router.route("/v2/{*rest}", get(describe).post(invoke));
+        }
+        let router = router
             .route("/ping", get(ping))
             .route("/invocations", post(invoke))
             .route("/layout", get(layout))
@@ -95,6 +103,12 @@ async fn ping(State(state): State<Arc<ContainerState>>) -> Response {
         return refuse(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
     }
     axum::Json(serde_json::json!({ "status": "ok" })).into_response()
+}
+
+/// Triton's metadata. Such a request does not count as an invocation.
+async fn describe(State(state): State<Arc<ContainerState>>, head: Parts) -> Response {
+    let body = gateway::HeldBody { bytes: Vec::new(), share: Intake::no_share() };
+    state.container.answer(head, Payload::Held(body)).await
 }
 
 async fn layout(State(state): State<Arc<ContainerState>>) -> Response {

@@ -30,10 +30,11 @@ const SHOW_WAIT: Duration = Duration::from_secs(10);
 /// How long the new replica may take to answer it. Language models can write for minutes.
 const ANSWER_WAIT: Duration = Duration::from_secs(600);
 /// The headers that belong to the content. Others can be secrets of a user, such as cookies and keys.
-const HEADERS: [HeaderName; 5] = [
+const HEADERS: [HeaderName; 6] = [
     header::CONTENT_TYPE,
     header::ACCEPT,
     ATTRIBUTES,
+    crate::triton::ROUTE,
     HeaderName::from_static(api::spec::serving::TARGET_MODEL),
     HeaderName::from_static(api::spec::model::TARGET_CONTAINER),
 ];

@@ -31,6 +31,8 @@ pub(crate) struct Front {
     endpoint: Option<HeaderValue>,
     /// Requests that choose what the model does not have are refused.
     pub(crate) targets: Targets,
+    /// Whether it has Triton's routes.
+    pub(crate) is_triton: bool,
     /// Keeps a share of the requests.
     pub(crate) capture: Option<Arc<Capture>>,
     /// With the name of its workload: where asynchronous requests are. Also a replica that takes no more of them answers those that wait.
@@ -63,6 +65,7 @@ impl Front {
             limits,
             endpoint,
             targets,
+            is_triton: false,
             capture: None,
             queues: None,
             examples,
@@ -87,6 +90,9 @@ impl Front {
     pub(crate) async fn run(self, mut router: Router, shutdown: impl Future<Output = ()>) {
         if let Some(capture) = self.capture {
             router = router.layer(from_fn_with_state(capture, capture::layer));
+        }
+        if self.is_triton {
+            router = router.layer(axum::middleware::from_fn(crate::triton::translate));
         }
         if let Some(endpoint) = self.endpoint {
             let edge = from_fn_with_state(Arc::new((endpoint, self.targets)), edge::surround);

@@ -113,7 +113,10 @@ def answer(stream, handler, heads):
 
 def main(stream):
     try:
-        handler = Handler(pathlib.Path.cwd())
+        kind = Handler
+        if os.environ.get("COHORT_IMAGE", "").startswith("sagemaker-tritonserver"):
+            from _cohort.serving.triton.server import Server as kind
+        handler = kind(pathlib.Path.cwd())
     except script.Unusable as error:
         print(*filter(None, [error.__cause__, f"cluster: {error}"]), sep="\n", file=sys.stderr)
         send(stream, {"error": str(error)})

@@ -63,6 +63,8 @@ struct AskHead {
     content_type: String,
     accept: String,
     attributes: String,
+    /// One of Triton's paths.
+    route: String,
     bytes: u64,
     /// A signal follows the body.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -166,8 +168,9 @@ impl Handlers {
         };
         let [content_type, accept, attributes] =
             [header::CONTENT_TYPE, header::ACCEPT, ATTRIBUTES].map(|it| header_text(headers, it));
+        let (route, is_layout) = (header_text(headers, crate::triton::ROUTE), false);
         let head =
-            AskHead { content_type, accept, attributes, bytes, is_streamed, is_layout: false };
+            AskHead { content_type, accept, attributes, route, bytes, is_streamed, is_layout };
         let (reply, answer) = oneshot::channel();
         match self.asks.try_send(Ask { head, body, reply }) {
             Ok(()) => {}

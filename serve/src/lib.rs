@@ -43,6 +43,7 @@ mod settings;
 mod start;
 mod texts;
 mod transform;
+mod triton;
 mod writing;
 
 pub use answer::AnswerForm;

@@ -355,6 +355,11 @@ fn automl_trains_deploys_and_is_a_step_with_the_sdk() {
 }
 
 #[test]
+fn tritons_client_and_image_serve_a_model_repository() {
+    check_with("COHORT_TEST_TRITON", "triton_models");
+}
+
+#[test]
 fn object_detection_learns_classes_and_boxes() {
     check("detection");
 }

@@ -105,11 +105,12 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
     }
     let pass = gate.admit(caller, &what).await?;
     let is_trusted = pass.caller().proof != Proof::Named && pass.rights().endpoint.is_none();
+    let is_for_replica = matches!(rest.split('/').next(), Some("v1" | "v2" | "layout"));
     match first {
         "ping" => {}
         "metrics" => pass.allow(Action::Enter).await?,
         // The list of models and the layout are for callers: they can start a replica.
-        "endpoints" if method.is_safe() && !rest.starts_with("v1/") && rest != "layout" => {
+        "endpoints" if method.is_safe() && !is_for_replica => {
             // The list has the ids of other callers' requests, with which their results can be read.
             if rest == "async-invocations" {
                 pass.allow(Action::Enter).await?;

@@ -222,6 +222,13 @@ async fn import_container(
         // Images of AWS have it.
         runtime.packages.push("sagemaker-serve".into());
     }
+    if let Some(runtime) = &mut runtime
+        && images::short_name(image).starts_with(python::triton::IMAGE)
+    {
+        // First, because the list names the Pythons that it fits.
+        let list = python::triton::requirements(many.is_none().then(|| folder.path()));
+        runtime.packages.insert(0, list);
+    }
     let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
     // No release has served a Booster, so nobody relies on its format.
     if runtime.is_some() && (!has_plain_handlers || algorithm == Some(Algorithm::Xgboost)) {

@@ -1,4 +1,4 @@
-//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/…`, `/endpoints/NAME/layout` and `/endpoints/NAME/ping`: chooses a variant,
+//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/…`, `…/v2/…`, `/endpoints/NAME/layout` and `/endpoints/NAME/ping`: chooses a variant,
 //! and sends the request to one of its replicas after another until one answers.
 //!
 //! Inference has no side effects, so a request can be sent again even if a replica has begun to
@@ -67,6 +67,10 @@ impl Endpoints {
             .route("/endpoints/{name}/v1/models/{*id}", get(models))
             .route("/endpoints/{name}/layout", get(models))
             .route("/endpoints/{name}/ping", get(ping))
+            .route("/endpoints/{name}/v2", get(models))
+            .route("/endpoints/{name}/v2/health/live", get(ping))
+            .route("/endpoints/{name}/v2/health/ready", get(ping))
+            .route("/endpoints/{name}/v2/{*rest}", get(models).post(invoke))
             .with_state(Arc::new(self))
     }
 
@@ -159,9 +163,10 @@ impl Endpoints {
 
 async fn invoke(
     State(endpoints): State<Arc<Endpoints>>,
-    Path(name): Path<String>,
+    Path(parts): Path<Vec<String>>,
     request: Request,
 ) -> Response {
+    let name = parts.into_iter().next().unwrap_or_default();
     let (begun, point) = (Instant::now(), endpoints.spread.next(&name));
     let (mut head, body) = request.into_parts();
     if head.extensions.get::<MayProbe>().is_none() {

@@ -64,6 +64,10 @@ fn has_script(folder: &Path) -> bool {
 
 /// Whether a folder has something that can be served.
 pub(super) fn has_model(folder: &Path) -> bool {
+    has_single_model(folder) || python::triton::is_repository(folder)
+}
+
+fn has_single_model(folder: &Path) -> bool {
     let is_model = |name: &String| ENDINGS.iter().any(|ending| name.ends_with(ending));
     is_marked(folder) || has_script(folder) || files_in(folder).iter().any(is_model)
 }
@@ -106,6 +110,10 @@ pub(super) fn read(path: &Path) -> Result<(String, Option<CommandSpec>)> {
         requirements(folder).map(|requirements| PythonSpec { requirements, is_fresh: false });
     if program.python.is_none() {
         program.shell = run::active_shell();
+    }
+    if !has_single_model(folder) && python::triton::is_repository(folder) {
+        program.environment.insert("COHORT_IMAGE".into(), python::triton::IMAGE.into());
+        return Ok(("triton".into(), Some(program)));
     }
     let marker = fs::read(folder.join(LIBRARY)).unwrap_or_default();
     let marker: Value = serde_json::from_slice(&marker).unwrap_or_default();

@@ -1,0 +1,1 @@
+"""Serves a model repository of NVIDIA's Triton, with the Open Inference Protocol."""

@@ -1,0 +1,115 @@
+"""Reads a config.pbtxt, in protobuf's text format, into the JSON that Triton makes of it."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+from typing import Any
+
+from ..script import Unusable
+
+Config = dict[str, Any]
+
+FILE = "config.pbtxt"
+TOKEN = re.compile(r"""#.*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[\w.+-]+|\S""")
+CLOSING = {"{": "}", "<": ">"}
+LISTS = {"input", "output", "dims", "shape", "step", "versions", "instance_group", "gpus"}
+LISTS |= {"preferred_batch_size", "model_warmup", "gpu_execution_accelerator"}
+MAPS = {"parameters", "input_map", "output_map", "inputs", "metric_tags", "cc_model_filenames"}
+# All other fields would change the answers, or are misspelt.
+FIELDS = {"name", "platform", "backend", "version_policy", "max_batch_size", "input", "output"}
+FIELDS |= {"ensemble_scheduling", "instance_group", "default_model_filename", "parameters"}
+FIELDS |= {"optimization", "dynamic_batching", "model_warmup", "response_cache", "metric_tags"}
+FIELDS |= {"model_metrics", "cc_model_filenames", "model_transaction_policy", "data_type", "dims"}
+FIELDS |= {"reshape", "format", "optional", "allow_ragged_batch", "label_filename"}
+
+
+class Parser:
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self.left = [it for it in TOKEN.finditer(text) if it[0][0] != "#"][::-1]
+
+    def peek(self) -> str:
+        return self.left[-1][0] if self.left else ""
+
+    def skip(self, *tokens: str) -> bool:
+        return self.peek() in tokens and bool(self.left.pop())
+
+    def take(self, pattern: str, expected: str) -> str:
+        if not re.fullmatch(pattern, self.peek()):
+            line = self.text.count("\n", 0, self.left[-1].start() if self.left else None) + 1
+            found = f"`{self.peek()}`" if self.left else "the end"
+            raise Unusable(f"{FILE}, line {line}: found {found}, expected {expected}")
+        return self.left.pop()[0]
+
+    def message(self, end: str = "") -> Config:
+        fields: Config = {}
+        while self.peek() != end:
+            name = self.take(r"[a-z_]\w*", f"a field or `{end}`" if end else "a field")
+            self.skip(":")
+            for value in self.values():
+                if name in MAPS:
+                    fields.setdefault(name, {})[value["key"]] = value.get("value", "")
+                elif name in LISTS:
+                    fields.setdefault(name, []).append(value)
+                elif fields.setdefault(name, value) is not value:
+                    raise Unusable(f"{FILE} has the field `{name}` twice")
+            self.skip(",", ";")
+        self.skip(*CLOSING.values())
+        return fields
+
+    def values(self) -> list[Any]:
+        if not self.skip("["):
+            return [self.value()]
+        found = []
+        while not self.skip("]"):
+            found.append(self.value())
+            self.skip(",")
+        return found
+
+    def value(self) -> Any:
+        if self.peek() in CLOSING:
+            return self.message(CLOSING[self.left.pop()[0]])
+        word = self.take(r"""["'].+|[\w.+-]+""", "a value")
+        if word[0] in "\"'":
+            rest = self.value() if self.peek().startswith(('"', "'")) else ""
+            return ast.literal_eval(word) + rest
+        if re.fullmatch(r"-?\d+", word):
+            return int(word)
+        return {"true": True, "false": False}.get(word.lower(), word)
+
+
+def read(folder: Path, name: str = "") -> Config:
+    """The configuration of a model, with the defaults. It may have no file."""
+    path = folder / FILE
+    given = Parser(path.read_text("utf-8-sig", "replace")).message() if path.exists() else {}
+    config: Config = {"platform": "", "backend": "", "max_batch_size": 0, "parameters": {}}
+    config |= {"input": [], "output": [], "instance_group": [], "default_model_filename": ""}
+    config |= {"version_policy": {"latest": {"num_versions": 1}}, **given}
+    return config | {"name": name or given.get("name", "model")}
+
+
+def refuse_unsupported(config: Config) -> None:
+    used = [field for it in config["input"] + config["output"] for field in it if it[field]]
+    lacking = [field for field in (*config, *used) if field not in FIELDS]
+    if config.get("model_transaction_policy", {}).get("decoupled"):
+        lacking.append("decoupled")
+    if lacking:
+        raise Unusable(f"{FILE} has `{lacking[0]}`, which is not supported: remove it")
+
+
+def versions(folder: Path, config: Config) -> dict[int, Path]:
+    """The folders of the versions that the policy chooses. An ensemble needs none."""
+    found = {int(it.name): it for it in folder.iterdir() if it.name.isdecimal() and it.is_dir()}
+    if not found and "ensemble_scheduling" in config:
+        found = {1: folder}
+    policy, chosen = config["version_policy"], sorted(found)
+    if "specific" in policy:
+        chosen = policy["specific"].get("versions", [])
+    elif "all" not in policy:
+        chosen = chosen[-policy["latest"].get("num_versions", 1) :]
+    if not chosen or not found.keys() >= set(chosen):
+        wanted = ", ".join(f"`{it}`" for it in chosen) or "such as `1`"
+        raise Unusable(f"found the versions {sorted(found)}, expected the folders {wanted}")
+    return {number: found[number] for number in sorted(chosen)}

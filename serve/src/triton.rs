@@ -1,0 +1,44 @@
+//! Triton's routes below `/v2`. Their requests become those of SageMaker's image, whose content type says where the JSON
+//! ends. So a captured request, or one that tests the next model, is complete without Triton's own header.
+
+use api::protocol::events::ModelFact;
+use axum::extract::Request;
+use axum::http::{HeaderName, HeaderValue, header};
+use axum::middleware::Next;
+use axum::response::Response;
+
+use crate::container::header_text;
+
+/// The path at which a request has arrived, for the handler.
+pub(crate) const ROUTE: HeaderName = HeaderName::from_static("x-cohort-triton-route");
+const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content-length");
+const BINARY: &str = "application/vnd.sagemaker-triton.binary+json;json-header-size=";
+
+/// Whether a model is a repository of Triton, or stands for many of them.
+pub(crate) fn is_served(fact: &ModelFact) -> bool {
+    let image = fact.program.as_ref().and_then(|it| it.environment.get("COHORT_IMAGE"));
+    fact.chain.is_none() && image.is_some_and(|it| it.starts_with(python::triton::IMAGE))
+}
+
+/// Middleware that translates the headers of a request and its answer.
+pub(crate) async fn translate(request: Request, next: Next) -> Response {
+    if !request.uri().path().starts_with("/v2") {
+        return next.run(request).await;
+    }
+    let (mut head, body) = request.into_parts();
+    let kind = match header_text(&head.headers, JSON_BYTES).as_str() {
+        "" => "application/json".to_owned(),
+        bytes => format!("{BINARY}{bytes}"),
+    };
+    for (name, text) in [(header::CONTENT_TYPE, kind.as_str()), (ROUTE, head.uri.path())] {
+        if let Ok(value) = HeaderValue::from_str(text) {
+            head.headers.insert(name, value);
+        }
+    }
+    let mut response = next.run(Request::from_parts(head, body)).await;
+    let kind = header_text(response.headers(), header::CONTENT_TYPE);
+    if let Some(bytes) = kind.strip_prefix(BINARY).and_then(|it| it.parse::<u64>().ok()) {
+        response.headers_mut().insert(JSON_BYTES, bytes.into());
+    }
+    response
+}
