@@ -6,7 +6,7 @@ use worker::offload::Host;
 
 use crate::commands::import::published::for_sagemaker;
 
-/// The options of a process on this host, without the instance types of cluster.toml.
+/// The options of a process on this host, without the instance types and the catalogue of cluster.toml.
 pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOptions {
     ApiOptions {
         coordinators,
@@ -16,6 +16,7 @@ pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOpt
         store,
         staging,
         instance_types: Default::default(),
+        catalogue: Default::default(),
         algorithms: algorithms::algorithms().into(),
         convert: |algorithm, folder| {
             algorithms::import_learned(algorithm, folder)

@@ -435,6 +435,22 @@ pub struct Algorithms {
     pub markdown: bool,
 }
 
+/// `cluster catalogue`.
+#[derive(Debug, Args)]
+pub struct Catalogue {
+    /// The entry to describe [default: list all].
+    pub id: Option<String>,
+    /// List only the entries of this task, such as text-generation.
+    #[arg(long, conflicts_with = "id")]
+    pub task: Option<String>,
+    /// List only the entries that contain these words.
+    #[arg(long, value_name = "WORDS", conflicts_with = "id")]
+    pub search: Option<String>,
+    /// Print a job file that fine-tunes the entry.
+    #[arg(long, requires = "id")]
+    pub job: bool,
+}
+
 /// The options of `cluster predict` for asynchronous endpoints.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Asynchronous requests")]

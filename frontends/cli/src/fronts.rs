@@ -10,10 +10,11 @@ use coordinator::task_handlers::{Spawn, TaskHandlers};
 use gateway::Fronts;
 use mlflow::MlflowOptions;
 use sagemaker::ApiOptions;
+use sagemaker::catalogue::Catalogue;
 use store::{SigningKeys, Store};
 use worker::offload::Host;
 
-use crate::error::{Context, Result};
+use crate::error::{CliError, Context, Result};
 use crate::processes::own_program;
 use crate::{api_options, task_handlers};
 
@@ -27,7 +28,9 @@ pub fn start(
     let uri = &section.uri;
     let host = Host::new(config, &config.cluster.dir, own_program()?, keys.token());
     let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
+    let catalogue = Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)?;
     let options = ApiOptions {
+        catalogue: catalogue.clone(),
         keys: keys.clone(),
         instance_types: config.instance_types.clone(),
         ..api_options::of(host.clone())
@@ -61,6 +64,7 @@ pub fn start(
     let openid = config.openid.clone();
     let objects = store::objects::Objects::of(&section);
     let console = ConsoleOptions {
+        catalogue: catalogue.clone(),
         openid,
         client,
         store,
@@ -72,7 +76,7 @@ pub fn start(
         apps,
     };
     let apps = Some(console::apps_router(console.clone()));
-    let console = console::router(console);
+    let console = console::router(console).merge(catalogue.router());
     Ok((
         Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() },
         handlers,

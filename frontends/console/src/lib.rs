@@ -89,7 +89,7 @@ kinds! {
     mod logs: "replicas" => pictures;
     mod model: "model-group" => group_pictures, "model" => pictures {
         hidden: &model::HIDDEN,
-        links: &[["/records/model-group", "Groups"], ["/records/optimization", "Optimizations"]],
+        links: &[["/catalogue", "Catalogue"], ["/records/model-group", "Groups"], ["/records/optimization", "Optimizations"]],
         has_lineage: true
     };
     mod monitor: "monitor" => monitor { children: Some(&[]) }, "analysis" => analysis { children: Some(&[]) };
@@ -118,6 +118,8 @@ pub fn router(options: ConsoleOptions) -> Router {
     Router::new()
         .route("/", get(overview::show))
         .route("/queue", get(queue::show))
+        .route("/catalogue", get(start::catalogue::list))
+        .route("/catalogue/{id}", get(start::catalogue::show).post(start::catalogue::add))
         .route("/cost", get(cost::show))
         .route("/data", get(data::show))
         .route("/data/download", get(data::download))

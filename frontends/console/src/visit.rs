@@ -34,6 +34,8 @@ pub struct ConsoleOptions {
     pub is_encrypted: bool,
     /// The way to its apps.
     pub apps: Arc<Apps>,
+    /// The pretrained models.
+    pub catalogue: requests::catalogue::Catalogue,
     /// The provider at which people sign in.
     pub openid: OpenIdSection,
 }

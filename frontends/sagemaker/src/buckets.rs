@@ -3,6 +3,7 @@
 //! and all other requests are sent on. So are those for the one bucket of a store at Google or Azure.
 
 mod access;
+mod built_in;
 mod checksums;
 mod forward;
 mod front;

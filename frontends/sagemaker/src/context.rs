@@ -17,6 +17,7 @@ use gate::Pass;
 use serde_json::Value;
 use store::{Buckets, SigningKeys, Store, StoreError};
 
+use crate::catalogue::Catalogue;
 use crate::error::Result;
 
 /// Account number in the names of resources.
@@ -44,6 +45,8 @@ pub struct ApiOptions {
     pub staging: PathBuf,
     /// The instance types of cluster.toml.
     pub instance_types: BTreeMap<String, InstanceSize>,
+    /// The pretrained models.
+    pub catalogue: Catalogue,
     /// The built-in algorithms.
     pub algorithms: Arc<[AlgorithmSchema]>,
     /// Adds the files of an algorithm's model to a folder with a model of other software, if the algorithm reads that. It

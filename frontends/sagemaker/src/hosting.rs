@@ -13,6 +13,7 @@ use api::spec::buckets::is_object;
 use api::spec::command::CommandSpec;
 use api::spec::model::{Chain, Member};
 use coordinator_core::kinds::model::{Files, Import, Imported, Source};
+use coordinator_core::rights::is_built_in;
 use serde_json::Value;
 use store::{Store, Tree, import_weights, keys};
 
@@ -22,7 +23,7 @@ use crate::context::ApiOptions;
 use crate::error::{ApiError, Result};
 use crate::images::Algorithm;
 use crate::values::{name_of, refuse, text};
-use crate::{images, packages};
+use crate::{images, jumpstart, packages};
 pub(crate) use text::{check as check_text_generation, check_added};
 
 /// Where the SDK puts the user's functions: an archive in S3, or a folder in the model.
@@ -67,6 +68,9 @@ pub(crate) async fn present_fingerprint(buckets: &Buckets, request: &Value) -> R
 /// Refuses the data of a container if they have no content, as those of a job that was stopped before it saved its model.
 pub(crate) async fn refuse_empty(options: &ApiOptions, container: &Value) -> Result<()> {
     let [Some(uri), _] = sources(container) else { return Ok(()) };
+    if is_built_in(uri) {
+        return Ok(());
+    }
     // Whoever imports them says what else is wrong.
     let objects = options.buckets.objects(uri).await.unwrap_or_default();
     let is_empty = match &objects[..] {
@@ -92,7 +96,8 @@ pub(crate) async fn refuse_empty(options: &ApiOptions, container: &Value) -> Res
 /// Where the data and the code of all containers are in S3.
 fn all_sources(request: &Value) -> Result<Vec<&str>> {
     let all = |container| sources(container).into_iter().chain([text::in_s3(container)]);
-    Ok(containers(request)?.into_iter().flat_map(all).flatten().collect())
+    let all = containers(request)?.into_iter().flat_map(all).flatten();
+    Ok(all.filter(|uri| !is_built_in(uri)).collect())
 }
 
 fn data_uri(container: &Value) -> &str {
@@ -168,14 +173,18 @@ async fn import_container(
     key: String,
 ) -> Result<Files> {
     let image = text(container, "Image");
-    let mut environment: BTreeMap<String, String> =
-        serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
     // Models can be larger than the folder for temporary files.
     let folder = tempfile::tempdir_in(&options.staging)?;
     let [data, scripts] = sources(container);
     if let Some(data) = data {
         unpack(options, data, folder.path()).await?;
     }
+    let container = &jumpstart::completed(container, folder.path())?;
+    // It has no code of the user, and its replicas must reach the hub.
+    let network_isolation =
+        network_isolation && !(data.is_some_and(is_built_in) && scripts.is_none());
+    let mut environment: BTreeMap<String, String> =
+        serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
     if let Some(settings) = text::Settings::of(container) {
         return text::import(options, (name, key), settings, folder.path()).await;
     }
@@ -342,7 +351,14 @@ pub(crate) fn hostname(container: &Value, index: usize) -> String {
 /// Unpacks an archive in S3, or copies a folder of S3.
 pub(crate) async fn unpack(options: &ApiOptions, uri: &str, to: &Path) -> Result<()> {
     let copy = tempfile::tempdir_in(&options.staging)?;
-    let found = options.buckets.read(uri, copy.path()).await?;
+    let found = match is_built_in(uri) {
+        true => {
+            let path = copy.path().join("archive.tar.gz");
+            fs::write(&path, jumpstart::archive(uri)?)?;
+            Some(path)
+        }
+        false => options.buckets.read(uri, copy.path()).await?,
+    };
     let found = found
         .ok_or_else(|| ApiError::validation(format!("Could not find model data at {uri}.")))?;
     let unpacked = match found.is_dir() {

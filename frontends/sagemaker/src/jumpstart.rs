@@ -1,15 +1,23 @@
-//! The part of JumpStart's catalogue by which the SDK finds LightGBM and CatBoost. It reads these files from a folder
-//! instead of a bucket of AWS.
+//! The catalogue as the files of JumpStart, which the SDK reads from a bucket or a folder. They also lead it to LightGBM and
+//! CatBoost.
+//!
+//! The archive of a model has only its name on the hub and its task. Its key says the same, so a request that names it needs no
+//! catalogue.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::{fs, io};
 
+use api::protocol::command::Apply;
+use coordinator_core::kinds::model::{Model, ModelSpec, Source};
+use coordinator_core::rights::{is_built_in, jumpstart_key};
 use flate2::write::GzEncoder;
 use python::Library;
 use serde_json::{Value, json};
 
-use crate::buckets::{Buckets, path_of};
-use crate::instances;
+use crate::catalogue::{CLASSIFIER, Catalogue, Entry, GENERATION, untrained};
+use crate::error::{ApiError, Result};
+use crate::{instances, resources};
 
 /// The variables that name the folder.
 pub const FOLDER_VARIABLES: [&str; 2] = [
@@ -18,71 +26,230 @@ pub const FOLDER_VARIABLES: [&str; 2] = [
 ];
 /// The variable with the bucket of the scripts and models, and its value.
 pub const BUCKET_VARIABLE: (&str, &str) = ("AWS_JUMPSTART_CONTENT_BUCKET_OVERRIDE", "cohort");
-/// Stands for the scripts and the pretrained model, which programs pass on.
-pub(crate) const ARCHIVE: &str = "s3://cohort/built-in/sourcedir.tar.gz";
-const VERSION: &str = "2.0.0";
+/// The image that fine-tunes language models, and the module of `python/cohort` that stands for it.
+pub(crate) const LORA: (&str, &str) = ("built-in/lora", "lora");
+/// Stands for the scripts, which programs pass on.
+const SCRIPTS: &str = "built-in/sourcedir.tar.gz";
+const SPECIFICATIONS: &str = "built-in/specs/";
+const MANIFEST: &str = "models_manifest.json";
+const PROPRIETARY: &str = "proprietary-sdk-manifest.json";
+/// The file in the archive of a model. It has the task and the name.
+const MARKER: &str = "cohort-hub.json";
+/// Takes the place of the task of a model that must be fine-tuned.
+const UNTRAINED: &str = "untrained";
+/// Programs ask for the major version that AWS had, such as `1.*`. All are the same here.
+const VERSIONS: [&str; 4] = ["1.0.0", "2.0.0", "3.0.0", "4.0.0"];
+const REGISTRY: &str = "763104351884.dkr.ecr.us-east-1.amazonaws.com";
 
-/// The files of the folder by their names.
-pub fn files() -> Vec<(String, Value)> {
-    let (mut files, mut manifest) = (Vec::new(), Vec::new());
-    for library in ["lightgbm", "catboost"].into_iter().filter_map(Library::named) {
-        for problem in ["classification", "regression"] {
-            let id = format!("{}-{problem}-model", library.schema.name);
-            let file = format!("{id}.json");
-            manifest.push(
-                json!({ "model_id": id, "version": VERSION, "min_version": "2.0.0", "spec_key": file }),
-            );
-            files.push((file, specification(library, &id, problem)));
-        }
-    }
-    files.push(("models_manifest.json".into(), manifest.into()));
-    files
+/// What a specification is made from.
+enum Listed<'a> {
+    Trees(&'static str, &'static str),
+    Entry(&'a Entry),
 }
 
-fn specification(Library { schema, .. }: &Library, id: &str, problem: &str) -> Value {
-    let image =
-        json!({ "properties": { "image_uri": format!("built-in/{}:{problem}", schema.name) } });
-    let families = instances::names().filter_map(|name| name.split('.').nth(1));
-    let variants = json!({ "variants": BTreeMap::from_iter(families.map(|name| (name, &image))) });
-    let defaults = schema.hyperparameters.iter().map(|it| (it, it.default.to_string()));
-    let defaults = defaults.filter(|(it, default)| !it.ignored && !default.is_empty());
-    let hyperparameters = defaults.map(
-        |(it, default)| json!({ "name": it.name, "type": "text", "default": default, "scope": "algorithm" }),
+fn listed(catalogue: &Catalogue) -> impl Iterator<Item = (String, Listed<'_>)> {
+    let trees = ["lightgbm", "catboost"].into_iter().flat_map(|name| {
+        ["classification", "regression"]
+            .map(|problem| (format!("{name}-{problem}-model"), Listed::Trees(name, problem)))
+    });
+    trees.chain(catalogue.0.iter().map(|it| (it.id.clone(), Listed::Entry(it))))
+}
+
+/// The files of the folder by their paths.
+pub fn files(catalogue: &Catalogue) -> Vec<(String, Value)> {
+    let file = |(id, it): (String, Listed)| (key_of(&id), specification(&id, &it));
+    listed(catalogue).map(file).chain([(MANIFEST.into(), manifest(catalogue))]).collect()
+}
+
+fn key_of(id: &str) -> String {
+    format!("{SPECIFICATIONS}{id}.json")
+}
+
+fn header(id: &str, version: &str, sdk: &str) -> Value {
+    json!({ "model_id": id, "version": version, "min_version": sdk, "spec_key": key_of(id) })
+}
+
+fn manifest(catalogue: &Catalogue) -> Value {
+    listed(catalogue).flat_map(|(id, _)| VERSIONS.map(|it| header(&id, it, "2.0.0"))).collect()
+}
+
+/// Whether [`object`] answers for an address, whatever the bucket has.
+pub(crate) fn has_object(uri: &str) -> bool {
+    let Some(key) = jumpstart_key(uri) else { return false };
+    // Users may have a file of this name in the cluster's own bucket.
+    let is_manifest = key == MANIFEST && !uri.starts_with("s3://cohort/");
+    is_manifest || key == PROPRIETARY || key.starts_with(SPECIFICATIONS) || is_built_in(uri)
+}
+
+/// The content at such an address.
+pub(crate) fn object(catalogue: &Catalogue, uri: &str) -> io::Result<Option<Vec<u8>>> {
+    let json = match jumpstart_key(uri).unwrap_or_default() {
+        _ if is_built_in(uri) => return archive(uri).map(Some),
+        MANIFEST => Some(manifest(catalogue)),
+        // The SDK fails on an empty list, and hides an entry that needs a later SDK.
+        PROPRIETARY => Some(json!([header("none", VERSIONS[0], "9999.0.0")])),
+        key => listed(catalogue)
+            .find(|(id, _)| key_of(id) == key)
+            .map(|(id, it)| specification(&id, &it)),
+    };
+    Ok(json.map(|it| it.to_string().into()))
+}
+
+fn specification(id: &str, listed: &Listed) -> Value {
+    let of_library = |name| {
+        let all = Library::named(name).into_iter().flat_map(|it| &it.schema.hyperparameters);
+        Vec::from_iter(all.filter(|it| !it.ignored).map(|it| (it.name.clone(), it.default.to_string())))
+    };
+    let (hosting, training, defaults) = match *listed {
+        Listed::Trees(name, problem) => {
+            let image = format!("built-in/{name}:{problem}");
+            (image.clone(), image, of_library(name))
+        }
+        Listed::Entry(entry) if entry.task == GENERATION => {
+            (image_of(entry), LORA.0.into(), defaults_of_lora())
+        }
+        Listed::Entry(entry) => {
+            (image_of(entry), format!("built-in/{CLASSIFIER}"), of_library(CLASSIFIER))
+        }
+    };
+    let variants = |image: String| {
+        let image = json!({ "properties": { "image_uri": image } });
+        let families = instances::names().filter_map(|name| name.split('.').nth(1));
+        json!({ "variants": BTreeMap::from_iter(families.map(|name| (name, &image))) })
+    };
+    let hyperparameters = defaults.into_iter().filter(|(_, default)| !default.is_empty()).map(
+        |(name, default)| json!({ "name": name, "type": "text", "default": default, "scope": "algorithm" }),
     );
-    let key = crate::buckets::split(ARCHIVE).unwrap_or_default().1;
-    json!({
+    let mut all = json!({
         "model_id": id,
-        "version": VERSION,
+        "version": VERSIONS[VERSIONS.len() - 1],
         "min_sdk_version": "2.0.0",
         "resource_name_base": id,
         "training_supported": true,
         "hyperparameters": Vec::from_iter(hyperparameters),
-        "training_artifact_key": key,
-        "training_script_key": key,
-        "hosting_artifact_key": key,
-        "hosting_script_key": key,
-        "training_instance_type_variants": variants,
-        "hosting_instance_type_variants": variants,
-        "default_training_instance_type": instances::COMMON,
-        "default_inference_instance_type": instances::COMMON,
+        "training_artifact_key": SCRIPTS,
+        "training_script_key": SCRIPTS,
+        "hosting_artifact_key": SCRIPTS,
+        "hosting_script_key": SCRIPTS,
+        "training_instance_type_variants": variants(training),
+        "hosting_instance_type_variants": variants(hosting),
+    });
+    let mut instance = instances::COMMON;
+    if let Listed::Entry(entry) = listed {
+        instance = &entry.instance_type;
+        for (name, value) in of_entry(entry).as_object().into_iter().flatten() {
+            all[name] = value.clone();
+        }
+    }
+    for scope in ["training", "inference"] {
+        all[format!("default_{scope}_instance_type")] = instance.into();
+        all[format!("supported_{scope}_instance_types")] = json!([instance]);
+    }
+    all
+}
+
+fn of_entry(entry: &Entry) -> Value {
+    let (content_type, body) = (&entry.example.content_type, &entry.example.body);
+    let body = serde_json::from_str::<Value>(body).unwrap_or_else(|_| body.as_str().into());
+    let example = json!({ "example": { "content_type": content_type, "body": body } });
+    json!({
+        "url": format!("https://huggingface.co/{}", entry.model),
+        "training_supported": entry.fine_tune,
+        "incremental_training_supported": entry.fine_tune,
+        "training_artifact_key": model_key(&entry.task, &entry.model),
+        "hosting_artifact_key": hosting_key(entry),
+        "hosting_use_script_uri": false,
+        "predictor_specs": {
+            "default_content_type": content_type,
+            "supported_content_types": [content_type],
+            "default_accept_type": "application/json",
+            "supported_accept_types": ["application/json", "application/json;verbose"],
+        },
+        "default_payloads": (!entry.example.body.starts_with('@')).then_some(example),
     })
 }
 
-/// Writes [`ARCHIVE`], which the SDK adds to a model before it deploys it.
-pub(crate) fn provide(buckets: &Buckets) -> io::Result<()> {
-    let Buckets::Folder(folder) = buckets else { return Ok(()) };
-    let Some(path) = path_of(folder, ARCHIVE).filter(|path| !path.exists()) else { return Ok(()) };
-    let parent = path.with_file_name("");
-    fs::create_dir_all(&parent)?;
-    let file = tempfile::NamedTempFile::new_in(folder)?;
-    let mut archive = tar::Builder::new(GzEncoder::new(file, flate2::Compression::fast()));
-    let text = "# The built-in algorithm does the work.\n";
-    for name in ["inference.py", "transfer_learning.py"] {
+fn defaults_of_lora() -> Vec<(String, String)> {
+    let schema = python::file(&format!("{}/schema.toml", LORA.1)).unwrap_or_default();
+    let schema: Value = toml::from_str(schema).unwrap_or_default();
+    let default = |(name, rule): (&String, &Value)| {
+        let value = rule.get("default")?;
+        Some((name.clone(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
+    };
+    schema["hyperparameters"].as_object().into_iter().flatten().filter_map(default).collect()
+}
+
+fn image_of(entry: &Entry) -> String {
+    let image = match entry.task.ends_with("-generation") {
+        // As at AWS, Meta's models answer with an object, and the others with a list.
+        true if entry.id.starts_with("meta-") => "djl-inference:0.33.0-lmi15.0.0",
+        true => "huggingface-pytorch-tgi-inference:2.4.0-tgi3.0.1",
+        false => "huggingface-pytorch-inference:2.15.0-transformers5.27.1-cpu-py3",
+    };
+    format!("{REGISTRY}/{image}")
+}
+
+fn model_key(task: &str, model: &str) -> String {
+    format!("built-in/hub/{task}/{model}/model.tar.gz")
+}
+
+fn hosting_key(entry: &Entry) -> String {
+    model_key(if entry.deploy { &entry.task } else { UNTRAINED }, &entry.model)
+}
+
+/// The task and the name of the model, if an address is that of its archive.
+pub(crate) fn model_at(uri: &str) -> Option<(&str, &str)> {
+    let key = jumpstart_key(uri).filter(|_| is_built_in(uri))?;
+    key.strip_prefix("built-in/hub/")?.strip_suffix("/model.tar.gz")?.split_once('/')
+}
+
+/// The built-in archive at an address.
+pub(crate) fn archive(uri: &str) -> io::Result<Vec<u8>> {
+    let script = |name| (name, "# The built-in algorithm does the work.\n".to_owned());
+    let files = match model_at(uri) {
+        Some(model) => vec![(MARKER, json!(model).to_string())],
+        None => ["inference.py", "transfer_learning.py"].map(script).into(),
+    };
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), flate2::Compression::fast()));
+    for (name, text) in files {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o644);
         archive.append_data(&mut header, name, text.as_bytes())?;
     }
-    archive.into_inner()?.finish()?.persist(path)?;
-    Ok(())
+    archive.into_inner()?.finish()
+}
+
+/// A container with the variables that name its model, if its unpacked `data` are those of an entry. Its own variables win.
+pub(crate) fn completed(container: &Value, data: &Path) -> Result<Value> {
+    let (mut container, marker) = (container.clone(), data.join(MARKER));
+    if !marker.symlink_metadata().is_ok_and(|it| it.is_file() && it.len() < 1024) {
+        return Ok(container);
+    }
+    let (task, model): (String, String) = serde_json::from_slice(&fs::read(&marker)?)
+        .map_err(|error| ApiError::validation(format!("{MARKER} in the model data: {error}")))?;
+    fs::remove_file(marker)?;
+    if task == UNTRAINED {
+        return Err(ApiError::validation(untrained(&model)));
+    }
+    for (name, value) in [("HF_MODEL_ID", model), ("HF_TASK", task)] {
+        let variable = &mut container["Environment"][name];
+        if variable.is_null() {
+            *variable = value.into();
+        }
+    }
+    Ok(container)
+}
+
+/// What creates the model of an entry, as `JumpStartModel` does. The leader imports it.
+///
+/// # Errors
+/// If the name is not allowed.
+pub fn model(entry: &Entry, name: &str) -> Result<Apply, String> {
+    let data = format!("s3://{}/{}", BUCKET_VARIABLE.1, hosting_key(entry));
+    let container = json!({ "Image": image_of(entry), "ModelDataUrl": data });
+    let request = json!({ "ModelName": name, "PrimaryContainer": container });
+    let source = Some(Source { request, fingerprint: Some(String::new()), ..Source::default() });
+    let spec = ModelSpec { source, ..ModelSpec::default() };
+    resources::new::<Model>(name, &spec, BTreeMap::new()).map_err(|error| error.message)
 }

@@ -8,6 +8,7 @@
 
 mod buckets;
 mod built_in;
+pub mod catalogue;
 mod channels;
 mod codebuild;
 mod context;

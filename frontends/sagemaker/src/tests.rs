@@ -52,6 +52,7 @@ impl Cluster {
             buckets: Buckets::Folder(self.folder.path().join("buckets")),
             staging: self.folder.path().join("published"),
             instance_types: self.config.instance_types.clone(),
+            catalogue: Default::default(),
             algorithms: [].into(),
             convert: |_, _| Ok(()),
             convert_text: |_| Box::pin(async { Ok(()) }),

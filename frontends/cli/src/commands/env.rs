@@ -122,9 +122,12 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let has_own = std::env::var_os(jumpstart::FOLDER_VARIABLES[0])
         .is_some_and(|folder| !Path::new(&folder).with_file_name("sagemaker.yaml").exists());
     if !is_object(&store.uri) && !has_own {
-        make_private_folder(&catalogue)?;
-        for (name, content) in jumpstart::files() {
-            write_private(&catalogue.join(name), content.to_string().as_bytes())?;
+        // If the HTTP port does not answer, the SDK cannot work anyway.
+        let entries = super::catalogue::fetch(&access, &url).await.unwrap_or_default();
+        for (name, content) in jumpstart::files(&entries) {
+            let path = catalogue.join(name);
+            make_private_folder(&path.with_file_name(""))?;
+            write_private(&path, content.to_string().as_bytes())?;
         }
         let folder = catalogue.to_string_lossy();
         variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, folder.to_string())));

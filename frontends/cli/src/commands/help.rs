@@ -50,7 +50,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Manage models",
         everyday: &[("models", "List models")],
-        others: "register approve reject alias model-group import adapt combine optimize export",
+        others: "catalogue register approve reject alias model-group import adapt combine optimize export",
         example: "register digits --group classifiers",
     },
     Group {

@@ -8,6 +8,7 @@ pub mod backup;
 pub mod bench;
 mod build;
 mod capacity;
+mod catalogue;
 mod certs;
 mod chaos;
 mod check;
@@ -305,6 +306,8 @@ pub enum Command {
     Data(DataCommand),
     /// List the built-in algorithms, or describe one.
     Algorithms(args::Algorithms),
+    /// List the pretrained models that can be deployed and fine-tuned, or describe one.
+    Catalogue(args::Catalogue),
     /// Search the log of all changes and refusals, or verify it. Also works while the cluster is stopped.
     Audit(audit::Audit),
     /// Make the last key in the key file the one with which the store encrypts, while the cluster runs.
@@ -512,6 +515,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Data(DataCommand::Check(args)) => data::check(global, &args).await,
         Command::Data(DataCommand::Pack(args)) => data::pack(global, &args),
         Command::Algorithms(args) => algorithms::show(global, &args),
+        Command::Catalogue(args) => catalogue::show(global, &args).await,
         Command::Login(args) => login::login(global, args).await,
         Command::Logout => login::logout(global),
         Command::Whoami => login::whoami(global).await,

@@ -10,7 +10,7 @@ use axum::http::{Extensions, HeaderMap, StatusCode, Uri};
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::team::{Bucket, claim, is_open};
-use coordinator_core::rights::{Action, Rights};
+use coordinator_core::rights::{Action, Rights, is_built_in};
 use gate::{Gate, Pass, Refused};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::Credentials;
@@ -76,7 +76,7 @@ pub(super) fn denied(Refused { status, message }: Refused) -> S3Error {
 /// Decides about reading the objects that begin with an address.
 pub(crate) async fn allow_reading(pass: &Pass, store_uri: &str, uri: &str) -> Result<(), Refused> {
     let rule = |rights: &Rights, records: &Records| match in_store(store_uri, uri) {
-        _ if uri == jumpstart::ARCHIVE => Ok(rights.allow(records, Action::Enter)?),
+        _ if is_built_in(uri) => Ok(rights.allow(records, Action::Enter)?),
         Some(key) => layout::allow_prefix(rights, records, key),
         None => Ok(rights.allow(records, Action::Address(Role::Viewer, uri))?),
     };
@@ -242,6 +242,9 @@ impl Visit {
                 pass.allow(Action::Enter).await
             }
             "CreateBucket" if is_shared => pass.allow_changes().await,
+            "GetObject" | "HeadObject" if jumpstart::has_object(&uri) => {
+                pass.allow(Action::Enter).await
+            }
             _ if only_reads(operation) => allow_reading(pass, store_uri, &uri).await,
             // Their keys are in the body. `Access` checks each.
             "PostObject" | "DeleteObjects" if is_folder => pass.allow_changes().await,

@@ -16,6 +16,7 @@ use store::{Buckets, SigningKeys};
 use tracing::Instrument;
 
 use super::access::{Access, Visit, WRONG_KEY, is_for_store};
+use super::built_in::{self, BuiltIn};
 use super::forward::Forward;
 use super::objects::Objects;
 use super::server::Unquoted;
@@ -36,6 +37,7 @@ pub(crate) struct S3Front {
     folders: Option<S3Service>,
     /// The store itself, and the buckets if they are on a server.
     others: S3Service,
+    built_in: S3Service,
 }
 
 impl S3Front {
@@ -57,7 +59,8 @@ impl S3Front {
                 None
             }
         };
-        Ok(Self { api: api.clone(), folders, others: build(others) })
+        let built_in = build(S3ServiceBuilder::new(BuiltIn(api.options.catalogue.clone())));
+        Ok(Self { api: api.clone(), folders, others: build(others), built_in })
     }
 
     pub(crate) async fn serve(self, request: Request) -> Response {
@@ -75,6 +78,7 @@ impl S3Front {
         let visit = Arc::new(Visit::new(self.api.clone(), request.extensions())?);
         let service = match &self.folders {
             _ if is_for_store(request.uri().path()) => &self.others,
+            _ if built_in::is_asked(request.method(), request.uri()) => &self.built_in,
             Some(folders) => folders,
             None if has_old_key(&request) => {
                 let text = "S3 is at another address here: use the variables of `cluster env`";

@@ -9,6 +9,7 @@ use std::num::NonZeroU32;
 use api::Name;
 use api::job::Ranks;
 use api::spec::command::{CommandSpec, SourceId};
+use coordinator_core::rights::is_built_in;
 use regex::Regex;
 use serde_json::Value;
 
@@ -28,7 +29,7 @@ pub(crate) async fn command(
     request: &Value,
 ) -> Result<CommandSpec> {
     refuse_missing(request)?;
-    let hyperparameters: BTreeMap<String, String> =
+    let mut hyperparameters: BTreeMap<String, String> =
         serde_json::from_value(request["HyperParameters"].clone()).unwrap_or_default();
     let algorithm = &request["AlgorithmSpecification"];
     let image = text(algorithm, "TrainingImage");
@@ -37,11 +38,8 @@ pub(crate) async fn command(
     let mut runtime = images::find(image);
     let folder = tempfile::tempdir()?;
     let folder = folder.path();
-    let source = text(&request["HyperParameters"], "sagemaker_submit_directory").trim_matches('"');
-    if image.starts_with("built-in/") {
-        jumpstart::provide(&api.options.buckets)?;
-    }
-    let script = match argv.is_empty() && source != jumpstart::ARCHIVE {
+    let is_lora = image == jumpstart::LORA.0;
+    let script = match argv.is_empty() {
         true => script::unpack(api, request, folder, runtime.is_some()).await?,
         false => None,
     };
@@ -51,6 +49,8 @@ pub(crate) async fn command(
         && (argv.is_empty() || argv == ["train"])
     {
         argv = CommandSpec::of_module(id.clone(), &library.module, [""; 0]).argv;
+    } else if argv.is_empty() && is_lora {
+        argv = CommandSpec::of_module(id.clone(), jumpstart::LORA.1, [""; 0]).argv;
     } else if argv.is_empty() {
         if runtime.as_ref().is_some_and(|runtime| runtime.algorithm.is_none()) {
             let text = format!("the image {image} needs a script: use `entry_point` of the SDK");
@@ -96,8 +96,16 @@ pub(crate) async fn command(
     let kind = kinds.iter().find(|it| image.starts_with("built-in/") && image.ends_with(it.0));
     environment.extend(kind.map(|it| ("COHORT_PREDICTOR_TYPE".to_owned(), it.1.to_owned())));
     let (mut channels, mut manifests) = (Channels::default(), BTreeMap::new());
+    let mut is_from_hub = false;
     for channel in request["InputDataConfig"].as_array().into_iter().flatten() {
         let (name, source) = (text(channel, "ChannelName"), &channel["DataSource"]["S3DataSource"]);
+        if let Some((_, model)) = jumpstart::model_at(text(source, "S3Uri")) {
+            hyperparameters.entry("pretrained_model".into()).or_insert_with(|| model.to_owned());
+            is_from_hub = true;
+        }
+        if is_built_in(text(source, "S3Uri")) {
+            continue;
+        }
         if let Some(kind) = manifest_type(channel) {
             check_image_attributes(channel)?;
             manifests.insert(name, kind);
@@ -108,12 +116,17 @@ pub(crate) async fn command(
         let types = serde_json::json!(manifests).to_string();
         environment.insert("COHORT_CONTENT_TYPES".to_owned(), types);
     }
-    let command = images::command(image, runtime.as_ref(), id, argv);
+    let mut command = images::command(image, runtime.as_ref(), id, argv).with_request(request.clone());
+    command.image = command.image.filter(|_| !is_lora);
+    // Only the cluster's own code runs.
+    let needs_network = is_from_hub && command.network_isolation && command.module().is_some();
+    command.network_isolation &= !needs_network;
     let notes = command
         .note
         .clone()
         .into_iter()
         .chain(note_ignored(&ignored(request)))
+        .chain(needs_network.then(|| "network isolation is off, as the model comes from the hub".to_owned()))
         .chain(rules::note(request));
     Ok(CommandSpec {
         note: notes.reduce(|all, one| format!("{all}; {one}")),
@@ -131,7 +144,7 @@ pub(crate) async fn command(
         secrets: jobs::access(api, caller),
         environment,
         instance: crate::instances::of(api, &request["ResourceConfig"]),
-        ..command.with_request(request.clone())
+        ..command
     })
 }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use api::spec::buckets::is_object;
+use coordinator_core::rights::is_built_in;
 use serde_json::Value;
 
 use crate::context::Api;
@@ -32,6 +33,9 @@ pub(super) async fn unpack(
         return Ok(None);
     };
     let uri = in_channel(request, &uri).unwrap_or(uri);
+    if is_built_in(&uri) {
+        return Ok(None);
+    }
     if !is_object(&uri) && !is_of_aws {
         // The script is a part of the image, whose toolkit runs it.
         return Ok(None);

@@ -1,0 +1,102 @@
+//! `cluster catalogue`: the pretrained models that the coordinators offer.
+
+use std::time::Duration;
+
+use api::ExitClass;
+use api::document::unknown;
+use reqwest::{Method, StatusCode};
+use sagemaker::catalogue::{Catalogue, Entry, PATH};
+
+use crate::args::{self, Global};
+use crate::context::{Access, load_config};
+use crate::error::{CliError, Result};
+use crate::{http, output};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// That of the coordinator at `url`.
+pub(super) async fn fetch(access: &Access, url: &str) -> Result<Catalogue> {
+    let failed = |error: reqwest::Error| http::no_answer(url, &error);
+    let (client, request) = http::post(access, &format!("{url}{PATH}"))?.timeout(TIMEOUT).build_split();
+    let mut request = request.map_err(failed)?;
+    *request.method_mut() = Method::GET;
+    let answer = client.execute(request).await.map_err(failed)?;
+    match answer.status() {
+        // It is of an earlier release.
+        StatusCode::NOT_FOUND => Ok(Catalogue::default()),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            Err(CliError::new(ExitClass::Denied, answer.text().await.map_err(failed)?))
+        }
+        _ => {
+            let entries = answer.error_for_status().map_err(failed)?.json::<Vec<Entry>>().await;
+            Ok(Catalogue(entries.map_err(failed)?.into()))
+        }
+    }
+}
+
+/// That of the cluster. If none runs, the one that it would have.
+async fn find(global: &Global) -> Result<Catalogue> {
+    let mut config = global.config.clone();
+    match Access::find(global) {
+        Ok((access, _)) if access.is_stopped(global) => config = config.or(access.config),
+        Ok((access, _)) => {
+            let url = http::url_for_programs(&access, &access.connect().await?).await?;
+            return fetch(&access, &url.ok_or_else(|| CliError::usage(http::NO_HTTP))?).await;
+        }
+        Err(_) => {}
+    }
+    let config = load_config(&Global { config, ..global.clone() })?;
+    Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)
+}
+
+/// The entry with an id.
+pub(super) async fn entry(global: &Global, id: &str) -> Result<Entry> {
+    find(global).await?.entry(id).cloned().map_err(|text| CliError::new(ExitClass::NotFound, text))
+}
+
+/// Lists entries, or describes one.
+pub async fn show(global: &Global, args: &args::Catalogue) -> Result<()> {
+    if let Some(id) = &args.id {
+        return describe(global, &entry(global, id).await?, args.job);
+    }
+    let (catalogue, task) = (find(global).await?, args.task.as_deref());
+    if let Some(task) = task.filter(|task| !catalogue.tasks().contains(task)) {
+        return Err(CliError::usage(unknown("task", task, &catalogue.tasks())));
+    }
+    let found = Vec::from_iter(catalogue.search(args.search.as_deref().unwrap_or_default(), task));
+    let row = |it: &&Entry| {
+        vec![it.id.clone(), it.task.clone(), it.licence.clone(), it.marks().join(", ")]
+    };
+    output::list(global, &found, &["id", "task", "licence", "notes"], row, "no entry matches");
+    Ok(())
+}
+
+fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
+    let id = &entry.id;
+    if wants_job {
+        let job = entry.job().ok_or_else(|| CliError::usage(format!("`{id}` cannot be fine-tuned")))?;
+        output::result(global, &serde_json::json!({ "job": job }), &job);
+        return Ok(());
+    }
+    let quoted = |words: Vec<String>| {
+        output::cell(&shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default())
+    };
+    let mut lines = vec![format!("{id}: {}\n", output::cell(&entry.description))];
+    let (model, marks) = (format!("hf://{}", entry.model), entry.marks().join(", "));
+    let facts = [("model", &model), ("task", &entry.task), ("licence", &entry.licence), ("notes", &marks)];
+    let facts = facts.into_iter().filter(|(_, value)| !value.is_empty());
+    lines.extend(facts.map(|(name, value)| format!("{name:9}{}", output::cell(value))));
+    if entry.gated {
+        lines.push("\nAccept its terms on the hub, and set HF_TOKEN.".into());
+    }
+    if entry.fine_tune {
+        lines.push(format!(
+            "\nFine-tune it, after you have named your data in the file:\n  \
+             cluster catalogue {id} --job > job.toml\n  cluster submit job.toml --follow"
+        ));
+    }
+    let [deploy, send] = entry.commands().map(quoted);
+    lines.push(format!("\nDeploy it, and send a request to the URL that is printed:\n  {deploy}\n  {send}"));
+    output::result(global, entry, &lines.join("\n"));
+    Ok(())
+}
