@@ -28,7 +28,8 @@ pub fn start(
     let uri = &section.uri;
     let host = Host::new(config, &config.cluster.dir, own_program()?, keys.token());
     let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
-    let catalogue = Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)?;
+    let catalogue =
+        Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)?;
     let options = ApiOptions {
         catalogue: catalogue.clone(),
         keys: keys.clone(),

@@ -143,7 +143,9 @@ impl Entry {
         let (name, model) = (self.short_name(), &self.model);
         let (data, uri) = match self.task.as_str() {
             _ if !self.fine_tune => return None,
-            GENERATION => ("Rows with `messages`, `prompt` and `completion`, or `text`", "train.jsonl"),
+            GENERATION => {
+                ("Rows with `messages`, `prompt` and `completion`, or `text`", "train.jsonl")
+            }
             "text-classification" => ("Rows with a class and a text", "data.csv"),
             _ => ("A folder of images for each class", "images"),
         };
@@ -195,7 +197,10 @@ impl Catalogue {
             let is_twice = all[..at].iter().any(|it| it.id.eq_ignore_ascii_case(&entry.id));
             let twice = is_twice.then(|| "an earlier entry has this id: remove one".to_owned());
             if let Some(mistake) = entry.mistake().or(twice) {
-                return Err(format!("cluster.catalogue: {origin}: entry {:?}: {mistake}", entry.id));
+                return Err(format!(
+                    "cluster.catalogue: {origin}: entry {:?}: {mistake}",
+                    entry.id
+                ));
             }
         }
         let is_kept = |own: &&Entry| !all.iter().any(|it| it.id.eq_ignore_ascii_case(&own.id));

@@ -181,8 +181,10 @@ async fn import_container(
     }
     let container = &jumpstart::completed(container, folder.path())?;
     // It has no code of the user, and its replicas must reach the hub.
-    let network_isolation =
-        network_isolation && !(data.is_some_and(is_built_in) && scripts.is_none());
+    let is_of_catalogue = data.is_some_and(is_built_in)
+        && scripts.is_none()
+        && container["Environment"]["HF_TRUST_REMOTE_CODE"].is_null();
+    let network_isolation = network_isolation && !is_of_catalogue;
     let mut environment: BTreeMap<String, String> =
         serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
     if let Some(settings) = text::Settings::of(container) {

@@ -98,7 +98,9 @@ pub(crate) fn object(catalogue: &Catalogue, uri: &str) -> io::Result<Option<Vec<
 fn specification(id: &str, listed: &Listed) -> Value {
     let of_library = |name| {
         let all = Library::named(name).into_iter().flat_map(|it| &it.schema.hyperparameters);
-        Vec::from_iter(all.filter(|it| !it.ignored).map(|it| (it.name.clone(), it.default.to_string())))
+        Vec::from_iter(
+            all.filter(|it| !it.ignored).map(|it| (it.name.clone(), it.default.to_string())),
+        )
     };
     let (hosting, training, defaults) = match *listed {
         Listed::Trees(name, problem) => {

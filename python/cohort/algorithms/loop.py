@@ -147,6 +147,9 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
         job.say(f"only one of the {job.gpus} GPUs of an instance is used{advice}")
     try:
         known = [*job.schema["channels"]]
+        # JumpStart's name for it.
+        if "training" in known and job.channels.keys() & {"train", "training"} == {"training"}:
+            job.channels["train"] = job.channels.pop("training")
         if job.channels.keys() - {*known, "code"} or "train" not in job.channels:
             found, others = ", ".join(job.channels), ", ".join(known[1:])
             raise Refusal(f"found the channels {found}, expected train and any of {others}")

@@ -17,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// That of the coordinator at `url`.
 pub(super) async fn fetch(access: &Access, url: &str) -> Result<Catalogue> {
     let failed = |error: reqwest::Error| http::no_answer(url, &error);
-    let (client, request) = http::post(access, &format!("{url}{PATH}"))?.timeout(TIMEOUT).build_split();
+    let (client, request) =
+        http::post(access, &format!("{url}{PATH}"))?.timeout(TIMEOUT).build_split();
     let mut request = request.map_err(failed)?;
     *request.method_mut() = Method::GET;
     let answer = client.execute(request).await.map_err(failed)?;
@@ -74,7 +75,8 @@ pub async fn show(global: &Global, args: &args::Catalogue) -> Result<()> {
 fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
     let id = &entry.id;
     if wants_job {
-        let job = entry.job().ok_or_else(|| CliError::usage(format!("`{id}` cannot be fine-tuned")))?;
+        let job =
+            entry.job().ok_or_else(|| CliError::usage(format!("`{id}` cannot be fine-tuned")))?;
         output::result(global, &serde_json::json!({ "job": job }), &job);
         return Ok(());
     }
@@ -83,7 +85,8 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
     };
     let mut lines = vec![format!("{id}: {}\n", output::cell(&entry.description))];
     let (model, marks) = (format!("hf://{}", entry.model), entry.marks().join(", "));
-    let facts = [("model", &model), ("task", &entry.task), ("licence", &entry.licence), ("notes", &marks)];
+    let facts =
+        [("model", &model), ("task", &entry.task), ("licence", &entry.licence), ("notes", &marks)];
     let facts = facts.into_iter().filter(|(_, value)| !value.is_empty());
     lines.extend(facts.map(|(name, value)| format!("{name:9}{}", output::cell(value))));
     if entry.gated {
@@ -96,7 +99,9 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
         ));
     }
     let [deploy, send] = entry.commands().map(quoted);
-    lines.push(format!("\nDeploy it, and send a request to the URL that is printed:\n  {deploy}\n  {send}"));
+    lines.push(format!(
+        "\nDeploy it, and send a request to the URL that is printed:\n  {deploy}\n  {send}"
+    ));
     output::result(global, entry, &lines.join("\n"));
     Ok(())
 }

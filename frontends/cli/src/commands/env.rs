@@ -125,9 +125,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         // If the HTTP port does not answer, the SDK cannot work anyway.
         let entries = super::catalogue::fetch(&access, &url).await.unwrap_or_default();
         for (name, content) in jumpstart::files(&entries) {
-            let path = catalogue.join(name);
-            make_private_folder(&path.with_file_name(""))?;
-            write_private(&path, content.to_string().as_bytes())?;
+            let (path, text) = (catalogue.join(name), content.to_string());
+            // Other programs may be reading it.
+            if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
+                make_private_folder(&path.with_file_name(""))?;
+                std::fs::write(&path, text)
+                    .or_usage(format!("cannot write `{}`", path.display()))?;
+            }
         }
         let folder = catalogue.to_string_lossy();
         variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, folder.to_string())));

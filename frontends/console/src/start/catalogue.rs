@@ -45,7 +45,8 @@ pub(crate) async fn list(visit: Visit) -> Page {
     };
     let options = [("task", task), ("search", text)].into_iter();
     let options = options.filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
-    Page::new("Catalogue", body).placed(SECTION, ["catalogue".to_owned()].into_iter().chain(options))
+    Page::new("Catalogue", body)
+        .placed(SECTION, ["catalogue".to_owned()].into_iter().chain(options))
 }
 
 fn page(visit: &Visit, entry: &Entry, form: &Fields, mistake: Option<&str>) -> Page {

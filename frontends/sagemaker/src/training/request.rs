@@ -116,7 +116,8 @@ pub(crate) async fn command(
         let types = serde_json::json!(manifests).to_string();
         environment.insert("COHORT_CONTENT_TYPES".to_owned(), types);
     }
-    let mut command = images::command(image, runtime.as_ref(), id, argv).with_request(request.clone());
+    let mut command =
+        images::command(image, runtime.as_ref(), id, argv).with_request(request.clone());
     command.image = command.image.filter(|_| !is_lora);
     // Only the cluster's own code runs.
     let needs_network = is_from_hub && command.network_isolation && command.module().is_some();
@@ -126,7 +127,10 @@ pub(crate) async fn command(
         .clone()
         .into_iter()
         .chain(note_ignored(&ignored(request)))
-        .chain(needs_network.then(|| "network isolation is off, as the model comes from the hub".to_owned()))
+        .chain(
+            needs_network
+                .then(|| "network isolation is off, as the model comes from the hub".to_owned()),
+        )
         .chain(rules::note(request));
     Ok(CommandSpec {
         note: notes.reduce(|all, one| format!("{all}; {one}")),

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import tarfile
-import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,35 +12,11 @@ import safetensors.torch
 import timm
 from timm.models._hub import save_config_for_hf
 
-from ..job import Job
+from ..earlier import folder_of as folder_of  # noqa: PLC0414
 from ..loop import device as device  # noqa: PLC0414
 from .sources import BadData
 
 CONFIG, WEIGHTS = "config.json", "model.safetensors"
-
-
-@contextmanager
-def folder_of(job: Job) -> Iterator[Path | None]:
-    """The folder with the weights in the channel `model`, if there is one."""
-    if "model" not in job.channels:
-        yield None
-        return
-    files = job.channels["model"].files()
-    with tempfile.TemporaryDirectory() as unpacked:
-        if len(files) == 1 and files[0].name.endswith(".tar.gz"):
-            try:
-                with tarfile.open(files[0]) as archive:
-                    archive.extractall(unpacked, filter="data")
-            except (tarfile.TarError, EOFError, OSError) as error:
-                raise BadData(f"channel model: cannot unpack {files[0].name}: {error}") from None
-            files = sorted(Path(unpacked).rglob("*"))
-        configs = [path for path in files if path.name == CONFIG]
-        if len(configs) != 1:
-            raise BadData(
-                f"channel model: found {len(configs)} files named {CONFIG}, expected one beside the "
-                "weights, as in a model of this algorithm or a download of a model of timm"
-            )
-        yield configs[0].parent
 
 
 def config(folder: Path) -> dict[str, Any]:

@@ -1,0 +1,1 @@
+"""Fine-tunes a model of transformers to classes of texts or images."""
