@@ -4,6 +4,7 @@
 
 pub mod automl;
 pub mod flow;
+pub mod hub;
 mod library;
 mod sources;
 pub mod triton;

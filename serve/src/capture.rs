@@ -139,8 +139,10 @@ pub(crate) async fn layer(
     request: Request,
     next: Next,
 ) -> Response {
-    let is_invocation =
-        matches!(request.uri().path(), "/invocations" | "/v1/chat/completions" | "/v1/completions");
+    let is_invocation = matches!(
+        request.uri().path(),
+        "/invocations" | "/v1/chat/completions" | "/v1/completions" | "/v1/embeddings"
+    );
     let is_probe = request.headers().contains_key(gateway::PROBE_HEADER);
     let is_invocation = is_invocation || request.uri().path().ends_with("/infer");
     if !is_invocation || is_probe || !capture.is_chosen() {

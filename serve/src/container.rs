@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::error::ServeError;
 use crate::metrics::Metrics;
+use crate::openai::models::Models;
 
 /// A model that is ready for requests.
 pub(crate) trait Container: Send + Sync {
@@ -28,6 +29,11 @@ pub(crate) trait Container: Send + Sync {
     /// How it reads tables, and what its answers mean. Absent unless it is known to read tables.
     fn layout(&self) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async { None })
+    }
+
+    /// Its names in OpenAI's API, if it answers this path of that API.
+    fn models(&self, _path: &str) -> Option<Models> {
+        None
     }
 
     /// The requests that wait for it.

@@ -27,7 +27,7 @@ use crate::example::Examples;
 use crate::front::Front;
 use crate::metrics::{Attended, Metrics, Waiting};
 use crate::queue::Refusal;
-use crate::server::refuse_queue;
+use crate::server::{CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, refuse_queue};
 use crate::start::start;
 
 /// The server of a container.
@@ -90,6 +90,12 @@ impl ContainerServer {
             .route("/invocations", post(invoke))
             .route("/layout", get(layout))
             .route("/metrics", get(render_metrics))
+            .route(CHAT_PATH, post(openai))
+            .route(COMPLETIONS_PATH, post(openai))
+            .route(EMBEDDINGS_PATH, post(openai))
+            .route("/v1/models", get(openai))
+            .route("/v1/models/{*id}", get(openai))
+            .layer(axum::middleware::from_fn(gateway::openai_errors))
             .with_state(self.state);
         tokio::select! {
             () = self.front.run(router, shutdown.cancelled()) => Ok(()),
@@ -109,6 +115,16 @@ async fn ping(State(state): State<Arc<ContainerState>>) -> Response {
 async fn describe(State(state): State<Arc<ContainerState>>, head: Parts) -> Response {
     let body = gateway::HeldBody { bytes: Vec::new(), share: Intake::no_share() };
     state.container.answer(head, Payload::Held(body)).await
+}
+
+async fn openai(State(state): State<Arc<ContainerState>>, request: Request) -> Response {
+    let path = request.uri().path();
+    match (state.container.models(path), path.strip_prefix("/v1/models")) {
+        (None, _) => StatusCode::NOT_FOUND.into_response(),
+        (Some(models), Some("")) => axum::Json(models.list()).into_response(),
+        (Some(models), Some(id)) => axum::Json(models.find(&id[1..])).into_response(),
+        (Some(_), None) => invoke(State(state), request).await,
+    }
 }
 
 async fn layout(State(state): State<Arc<ContainerState>>) -> Response {
@@ -134,6 +150,8 @@ async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> R
         Ok(_) if is_late => refuse_queue(Refusal::Closed),
         Ok(body) => {
             let example = match &body {
+                // Another replica would get it at `/invocations`.
+                _ if head.uri.path().starts_with("/v1/") => None,
                 Payload::Held(body) => state.examples.copy(&head.headers, &body.bytes),
                 Payload::Streamed(..) => None,
             };

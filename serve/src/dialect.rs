@@ -28,6 +28,8 @@ pub struct Dialect {
     is_like_tgi: bool,
     /// DJL can have one framing for all answers, whatever `stream` says.
     forced: Option<Option<Framing>>,
+    /// The default of `return_full_text`.
+    is_full: bool,
 }
 
 impl Dialect {
@@ -44,7 +46,14 @@ impl Dialect {
         };
         match choose("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? {
             None => return Ok(None),
-            Some("tgi") => return Ok(Some(Self { is_tgi: true, is_like_tgi: true, forced: None })),
+            Some("tgi") => {
+                return Ok(Some(Self {
+                    is_tgi: true,
+                    is_like_tgi: true,
+                    forced: None,
+                    is_full: true,
+                }));
+            }
             Some(_) => {}
         }
         let is_like_tgi = choose("OPTION_TGI_COMPAT", &["true", "false"])? == Some("true");
@@ -54,7 +63,12 @@ impl Dialect {
             "sse" => Some(Framing::Events),
             _ => None,
         });
-        Ok(Some(Self { is_tgi: false, is_like_tgi, forced }))
+        Ok(Some(Self { is_tgi: false, is_like_tgi, forced, is_full: false }))
+    }
+
+    /// For a model whose text does not continue its prompt.
+    pub(crate) fn without_prompt(self) -> Self {
+        Self { is_full: false, ..self }
     }
 
     /// Reads a request.
@@ -121,7 +135,7 @@ impl Dialect {
             dialect: self,
             prompts: prompts.clone(),
             is_list,
-            is_full: settings.take("return_full_text")?.unwrap_or(self.is_tgi),
+            is_full: settings.take("return_full_text")?.unwrap_or(self.is_full),
             is_greedy: input.temperature == Some(0.0),
             has_details,
             held: None,

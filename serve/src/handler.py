@@ -131,7 +131,8 @@ def main(stream):
         sys.exit(1)
     # Otherwise requests would now and then wait while the collector visits all objects of the model and its libraries.
     gc.freeze()
-    send(stream, {"table" if handler.reads_header else "batch": int(handler.batch)})
+    kind = "embedder" if getattr(handler, "embeds", False) else "table" if handler.reads_header else "batch"
+    send(stream, {kind: int(handler.batch)})
     while heads := receive(stream):
         answer(stream, handler, heads)
 

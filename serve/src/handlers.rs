@@ -17,7 +17,7 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -48,6 +48,8 @@ pub(crate) struct Handlers {
     count: usize,
     /// Whether the model finds its columns by the names in a header.
     pub(crate) reads_header: bool,
+    /// Whether it answers `/v1/embeddings`.
+    pub(crate) embeds: bool,
 }
 
 /// A request on its way to an answer.
@@ -107,6 +109,8 @@ enum Hello {
     Batch(usize),
     /// The same for a model that reads the header of a table.
     Table(usize),
+    /// The same for one that computes embeddings.
+    Embedder(usize),
     /// Why it cannot load the model.
     Error(String),
 }
@@ -138,8 +142,9 @@ impl Handlers {
         let load = |socket: UnixStream| async move {
             let mut socket = BufReader::new(socket);
             match read_head(&mut socket).await {
-                Ok(Hello::Batch(batch)) => Ok((socket, batch.max(1), false)),
-                Ok(Hello::Table(batch)) => Ok((socket, batch.max(1), true)),
+                Ok(kind @ (Hello::Batch(batch) | Hello::Table(batch) | Hello::Embedder(batch))) => {
+                    Ok((socket, batch.max(1), kind))
+                }
                 Ok(Hello::Error(error)) => Err(Some(ServeError::Handler(error))),
                 Err(_) => Err(None),
             }
@@ -151,13 +156,14 @@ impl Handlers {
         };
         let (asks, waiting) = mpsc::channel(around.section.queue_max.max(1) as usize);
         let (waiting, count) = (Arc::new(Mutex::new(waiting)), loaded.len());
-        let reads_header = loaded.iter().any(|(.., reads)| *reads);
+        let reads_header = loaded.iter().any(|(.., kind)| matches!(kind, Hello::Table(_)));
+        let embeds = loaded.iter().any(|(.., kind)| matches!(kind, Hello::Embedder(_)));
         for (socket, batch, _) in loaded {
             let (waiting, metrics) = (Arc::clone(&waiting), Arc::clone(&around.metrics));
             // After an error, the process has ended or will end.
             tokio::spawn(async move { feed(socket, &waiting, batch, &metrics).await });
         }
-        Ok(Some(Self { asks, count, reads_header }))
+        Ok(Some(Self { asks, count, reads_header, embeds }))
     }
 
     /// The answer to a request. `None`: the process has ended.
@@ -213,7 +219,9 @@ pub(crate) fn spawn(
     // The process inherits it.
     fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))?;
     let mut exec = exec.clone();
-    exec["argv"] = json!(["python3", "-u", "-c", python::script("handler.py")]);
+    if exec["module"]["name"] != python::hub::ENGINE {
+        exec["argv"] = json!(["python3", "-u", "-c", python::script("handler.py")]);
+    }
     // They must not share these folders.
     for name in ["folder", "changes"] {
         if let Some(folder) = exec["opt_ml"][name].as_str() {
@@ -246,7 +254,9 @@ pub(crate) fn message(head: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 /// Reads the head of a message.
-pub(crate) async fn read_head<T: DeserializeOwned>(socket: &mut Socket) -> io::Result<T> {
+pub(crate) async fn read_head<T: DeserializeOwned>(
+    socket: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     let length = socket.read_u32_le().await?;
     if length > HEAD_BYTES_MAX {
         return Err(io::Error::other("the head of a message is too long"));
@@ -254,7 +264,7 @@ pub(crate) async fn read_head<T: DeserializeOwned>(socket: &mut Socket) -> io::R
     Ok(serde_json::from_slice(&read(socket, length as usize).await?)?)
 }
 
-async fn read(socket: &mut Socket, bytes: usize) -> io::Result<Vec<u8>> {
+async fn read(socket: &mut (impl AsyncRead + Unpin), bytes: usize) -> io::Result<Vec<u8>> {
     let mut body = vec![0; bytes];
     socket.read_exact(&mut body).await?;
     Ok(body)

@@ -19,6 +19,7 @@ mod content;
 mod dialect;
 mod document;
 mod edge;
+mod engine;
 mod error;
 mod example;
 mod front;

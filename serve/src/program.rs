@@ -12,7 +12,7 @@ use api::spec::command::PING_VARIABLE;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::future::BoxFuture;
 use gateway::{CONTAINER_HEADER, FAULT_HEADER, refuse};
@@ -25,10 +25,14 @@ use tokio::sync::{mpsc, oneshot};
 use crate::container::{Around, Container, Payload, Preferences};
 use crate::error::ServeError;
 use crate::handlers::{Handlers, SOCKET};
+use crate::openai::models::Models;
 use crate::proxy::Proxy;
+use crate::server::{CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH};
 
 /// The number of processes that answer requests, as for SageMaker's containers.
 const WORKERS_VARIABLE: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
+/// Tells a handler that a request is one of OpenAI's API.
+const EMBEDDINGS_TYPE: HeaderValue = HeaderValue::from_static("application/x-openai-embeddings");
 /// How long it may take to notice that a program has ended.
 const ENDING: Duration = Duration::from_secs(2);
 /// How long the last lines of a program may take to reach the log. Its children can keep the pipe open.
@@ -52,7 +56,8 @@ pub(crate) fn number(exec: &Value, name: &str) -> Option<u64> {
 
 /// Whether a program answers HTTP requests itself.
 pub(crate) fn is_server(exec: &Value) -> bool {
-    exec["container"].is_object() || exec["argv"][0].is_string()
+    let is_ours = python::hub::is_module(exec["module"]["name"].as_str());
+    exec["container"].is_object() || (exec["argv"][0].is_string() && !is_ours)
 }
 
 impl Program {
@@ -99,9 +104,12 @@ impl Program {
 }
 
 impl Container for Program {
-    fn answer(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
+    fn answer(&self, mut head: Parts, body: Payload) -> BoxFuture<'_, Response> {
         match self {
             Self::Handlers(handlers) => Box::pin(async move {
+                if head.uri.path() == EMBEDDINGS_PATH {
+                    head.headers.insert(header::CONTENT_TYPE, EMBEDDINGS_TYPE);
+                }
                 match handlers.ask(&head.headers, body).await {
                     Some(answer) => answer,
                     // The process has ended, and so does this one.
@@ -133,6 +141,11 @@ impl Container for Program {
                 Self::Http(_) => None,
             }
         })
+    }
+
+    fn models(&self, path: &str) -> Option<Models> {
+        let embeds = matches!(self, Self::Handlers(handlers) if handlers.embeds);
+        (embeds && ![CHAT_PATH, COMPLETIONS_PATH].contains(&path)).then(|| Models::one(None, false))
     }
 
     fn depth(&self) -> usize {

@@ -43,9 +43,11 @@ use crate::settings::Settings;
 use crate::writing::{Failure, Framing, Order, Plain, write};
 
 /// Where conversations in the form of OpenAI's API are continued.
-const CHAT_PATH: &str = "/v1/chat/completions";
+pub(crate) const CHAT_PATH: &str = "/v1/chat/completions";
 /// The same for texts.
-const COMPLETIONS_PATH: &str = "/v1/completions";
+pub(crate) const COMPLETIONS_PATH: &str = "/v1/completions";
+/// Where texts get their embeddings.
+pub(crate) const EMBEDDINGS_PATH: &str = "/v1/embeddings";
 /// Most prompts in a request of a transform.
 const PROMPTS_AT_ONCE: u32 = 4;
 

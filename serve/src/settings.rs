@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use algorithms::{Adapter, GenerateInput, Prompt, Shaping, is_blank, json_mistake};
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::request::check_count;
 
@@ -65,6 +65,26 @@ impl Settings {
             }
         }
         Ok(())
+    }
+
+    /// Takes these keys out, also from `parameters`.
+    pub(crate) fn extract(&mut self, keys: &[String]) -> Result<Map<String, Value>, String> {
+        if self.has("parameters") {
+            self.flatten("parameters")?;
+            // It matters to TGI that there are some.
+            self.keys
+                .extend(RawValue::from_string("{}".into()).map(|it| ("parameters".to_owned(), it)));
+        }
+        let mut taken = Map::new();
+        for key in keys {
+            taken.extend(self.take::<Value>(key)?.map(|value| (key.clone(), value)));
+        }
+        // Then the default of a format must not end the text.
+        let limits = ["max_new_tokens", "max_tokens", "max_completion_tokens"];
+        if taken.contains_key("max_length") && !limits.iter().any(|key| self.has(key)) {
+            taken.insert("max_tokens".into(), Value::Null);
+        }
+        Ok(taken)
     }
 
     pub(crate) fn take<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>, String> {

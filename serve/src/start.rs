@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::chain::Containers;
 use crate::container::{Around, Container};
+use crate::engine::Engine;
 use crate::error::ServeError;
 use crate::many::Many;
 use crate::model;
@@ -26,6 +27,9 @@ pub(crate) fn start<'a>(
             (Some(exec), Some(chain)) => Box::new(Containers::start(chain, exec, around).await?),
             (Some(exec), None) if exec["module"]["name"] == NETWORK_MODULE => {
                 Box::new(crate::network::start(fact, exec, around).await?)
+            }
+            (Some(exec), None) if exec["module"]["name"] == python::hub::ENGINE => {
+                Box::new(Engine::start(fact, &exec, around).await?)
             }
             (Some(exec), None) => match &fact.many {
                 Some(prefix) => Box::new(Many::start((prefix, fact), exec, around).await?),

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
+use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use gateway::{refuse, retry_later};
 use serde_json::{Value, json};
@@ -123,20 +124,30 @@ pub(crate) async fn write(
         let texts = answers.into_iter().map(text).collect::<Result<_, _>>()?;
         return Ok((headers, axum::Json(reply.whole(texts))).into_response());
     };
-    let mut running = inputs.len();
-    let pieces = queue.stream(inputs, share).await.map_err(failure)?;
+    let count = inputs.len();
+    Ok(streamed(queue.stream(inputs, share).await.map_err(failure)?, count, framing, reply))
+}
+
+/// The answer with the pieces of `running` texts.
+pub(crate) fn streamed(
+    pieces: BoxStream<'static, Piece>,
+    mut running: usize,
+    framing: Framing,
+    mut reply: Box<dyn Reply>,
+) -> Response {
+    let headers = reply.headers();
     let documents = pieces.flat_map(move |piece| {
         running -= usize::from(matches!(piece, Piece::End { .. }));
         let done = (running == 0 && framing == Framing::EventsAndDone).then(|| "[DONE]".to_owned());
         stream::iter(reply.parts(piece).into_iter().map(|part| part.to_string()).chain(done))
     });
-    Ok(if framing == Framing::Lines {
+    if framing == Framing::Lines {
         let body = Body::from_stream(documents.map(|line| Ok::<_, Infallible>(line + "\n")));
         (headers, [(header::CONTENT_TYPE, "application/jsonlines")], body).into_response()
     } else {
         let events = documents.map(|data| Ok::<_, Infallible>(Event::default().data(data)));
         (headers, Sse::new(events)).into_response()
-    })
+    }
 }
 
 /// Our own format. A stream has `{"text": …}`, and the other fields at the end.

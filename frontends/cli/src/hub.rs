@@ -4,6 +4,7 @@
 mod address;
 mod client;
 mod download;
+pub mod saved;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,8 +29,8 @@ const DOCUMENTS: [&str; 5] = [
 const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 /// What to do with a model that the engine does not have.
-pub const RUN_VLLM: &str = "run it with vLLM as a program: deploy an image whose entry point is `vllm serve \
-    MODEL --port 8080`; see \"Other architectures\" in docs/guides/language-models.md";
+pub const RUN_VLLM: &str =
+    "`cluster serve` and `cluster deploy` run it without an import, with vLLM or transformers";
 
 /// The hub, and the folder with its files.
 pub struct Hub {
@@ -139,8 +140,12 @@ impl Hub {
         CliError::new(ExitClass::NotFound, text)
     }
 
-    /// Downloads what an import needs.
-    pub async fn fetch(&self, Pinned { address, source }: &Pinned) -> Result<Fetched> {
+    /// Downloads what an import needs. `takes_any`: of a model that cannot be imported, what Python needs.
+    pub async fn fetch(
+        &self,
+        Pinned { address, source }: &Pinned,
+        takes_any: bool,
+    ) -> Result<Fetched> {
         let place = self.place(&source.repository);
         let snapshot = place.join("snapshots").join(&source.commit);
         let path = source.file.as_ref().map_or_else(|| snapshot.clone(), |it| snapshot.join(it));
@@ -179,15 +184,23 @@ impl Hub {
             }
         };
         let get = |name: &str| download::file(client, source, name.to_owned(), &place);
+        if source.file.is_none() {
+            check_files(address, &files)?;
+            get("config.json").await?;
+        }
         match &source.file {
+            None if takes_any && saved::needs_python(&snapshot, &files) => {
+                for name in saved::needed(&files) {
+                    get(name).await?;
+                }
+            }
             Some(file) if files.contains(file) => get(file).await?,
             Some(file) => return Err(lacks(address, &format!("the file `{file}`"), &files)),
             None => {
-                check_files(address, &files)?;
-                get("config.json").await?;
-                import::check_config(&read_json(&snapshot.join("config.json"))?).map_err(
-                    |error| CliError::usage(format!("`{address}`: {error}")).with_hint(RUN_VLLM),
-                )?;
+                let config = read_json(&snapshot.join("config.json"))?;
+                import::check_config(&config).map_err(|error| {
+                    CliError::usage(format!("`{address}`: {error}")).with_hint(RUN_VLLM)
+                })?;
                 check_weights(address, &files)?;
                 for name in DOCUMENTS {
                     match files.contains(name) {

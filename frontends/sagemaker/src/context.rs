@@ -188,7 +188,7 @@ pub struct TextModel {
     pub source: TextSource,
     /// The type of its matrices, such as `q8_0`; absent: their own.
     pub weights: Option<&'static str>,
-    /// An empty folder for `model.safetensors` and `model.json`.
+    /// An empty folder for `model.safetensors` and `model.json`, or for its own files if the built-in engine lacks it.
     pub to: PathBuf,
 }
 

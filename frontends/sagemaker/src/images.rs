@@ -142,6 +142,14 @@ pub(crate) fn library(image: &str, hyperparameters: &Value) -> Option<&'static L
 
 /// The environment of an image, or `None` if it is not one of AWS's.
 pub(crate) fn find(image: &str) -> Option<Environment> {
+    if short_name(image).split(':').next() == Some(python::hub::IMAGE) && image.contains(".dkr.ecr")
+    {
+        let list = python::requirements(python::hub::TASKS).and_then(|path| python::file(&path))?;
+        return Some(Environment {
+            packages: list.lines().map(str::to_owned).collect(),
+            ..Environment::default()
+        });
+    }
     listed(image).or_else(|| {
         let packages = library_in(image)?.requirements().lines().map(str::to_owned).collect();
         Some(Environment {

@@ -15,6 +15,7 @@ from typing import Any
 
 from . import defaults, graphs, optimized, pipelines, script, tables
 from .formats import CSV, JSON, Answer, Refused, plain, write_json
+from .hub.forms import OPENAI, Forms
 
 ATTRIBUTES = "X-Amzn-SageMaker-Custom-Attributes"
 # The requests that are joined, unless the deployment says otherwise.
@@ -32,7 +33,9 @@ Head = dict[str, Any]
 class Handler:
     def __init__(self, root: Path) -> None:
         image = os.environ.get("COHORT_IMAGE", "")
-        path = script.find(root, os.environ, is_strict=bool(image))
+        # The files of the hub are a stranger's, so none of them is a script.
+        is_published = image == pipelines.IMAGE
+        path = None if is_published else script.find(root, os.environ, is_strict=bool(image))
         folder = script.model_folder(root, path)
         os.chdir(folder)
         if path:
@@ -40,7 +43,7 @@ class Handler:
         module = path and script.run(root / path, folder)
         is_own = any(hasattr(module, name) for name in script.FUNCTIONS[1:])
         is_named = bool(os.environ.get("SAGEMAKER_PROGRAM"))
-        given = defaults.of_model(folder)
+        given = defaults.HuggingFace() if is_published else defaults.of_model(folder)
         given = given or defaults.of_image(image, is_script_mode=is_own or is_named)
         self.is_own, self.context = is_own, script.Context(folder)
         context = self.context if given.is_torchserve else None
@@ -59,7 +62,8 @@ class Handler:
         # A model can have kept the context of model_fn.
         self.has_context = is_own or bool(context and module)
         if pipelines.is_pipeline(model) and not (load and (predict or self.transform)):
-            given = defaults.HuggingFace()
+            given = defaults.HuggingFace() if is_own else Forms(model)
+        self.embeds = isinstance(given, Forms) and given.embeds
         given.prepare(model, is_predicting=not predict and not self.transform)
         runners = optimized.attach(model, root)
         if context and (warm_up := own("model_warmup_fn", 2)):
@@ -144,6 +148,9 @@ class Handler:
                 if type(error).__name__ == "UnsupportedFormatError":
                     status = 415 if function in (self.read, self.answer_whole) else 406
         head.pop("reply", None)
+        if head["content_type"] == OPENAI:
+            said = {"message": text, "type": "invalid_request_error", "param": None, "code": None}
+            return int(status), (write_json({"error": said}), JSON)
         return int(status), (text, "text/plain")
 
     def answer_whole(self, head: Head, body: bytes) -> Answer:
@@ -209,6 +216,8 @@ class Handler:
         try:
             import numpy
 
+            if isinstance(self.given, Forms):
+                return self.given.together(parts)
             if len({(part.shape[1:], part.dtype) for part in parts}) != 1 or parts[0].ndim < 2:
                 return None
             found = self.predict(numpy.concatenate(parts), self.model)

@@ -14,8 +14,11 @@ from typing import Any
 
 from . import formats
 from .formats import CSV, JSON, NPY, Answer, Refused
+from .hub.sentences import Sentences
 from .script import Unusable, listed
 
+# Stands for no image of AWS, so its answers need not be those of one.
+IMAGE = "huggingface-hub"
 CONFIGS = ("config.json", "adapter_config.json")
 WEIGHTS = re.compile(r"(pytorch_|adapter_)?model\.(safetensors|bin)(\.index\.json)?")
 # Files of tokenizers and other processors. Without them, the library may make an empty tokenizer.
@@ -71,7 +74,35 @@ def task_of(architecture: str) -> str:
 
 def is_pipeline(model: Any) -> bool:
     kinds = type(model).__mro__
-    return any(kind.__module__ in ("transformers.pipelines.base", __name__) for kind in kinds)
+    modules = ("transformers.pipelines.base", __name__, Sentences.__module__)
+    return any(kind.__module__ in modules for kind in kinds)
+
+
+def is_trusted() -> bool:
+    """Whether the code that comes with a model may run."""
+    return os.environ.get("HF_TRUST_REMOTE_CODE", "").lower() in ("1", "true", "yes", "on")
+
+
+def options_of(name: str) -> dict[str, Any]:
+    options: dict[str, Any] = {"trust_remote_code": is_trusted()}
+    if not os.path.isdir(name):
+        options["revision"] = os.environ.get("HF_MODEL_REVISION")
+        options["token"] = os.environ.get("HF_API_TOKEN")
+    return options
+
+
+def task_in(folder: Path, config: dict[str, Any]) -> str | None:
+    """What a model's files say more exactly than its architecture."""
+    if (folder / "modules.json").exists() and "Classification" not in str(
+        config.get("architectures")
+    ):
+        return "sentence-similarity"
+    if list(config.get("task_specific_params") or ()) == ["summarization"]:
+        return "summarization"
+    is_for_images = "patch_size" in config and config.get("architectures", [""])[0].endswith(
+        "Model"
+    )
+    return "image-feature-extraction" if is_for_images else None
 
 
 def load(folder: Path | None) -> Any:
@@ -81,29 +112,34 @@ def load(folder: Path | None) -> Any:
 
     device = "cuda:0" if torch.cuda.is_available() else "cpu"
     task = os.environ.get("HF_TASK")
-    trust = os.environ.get("HF_TRUST_REMOTE_CODE", "").lower() in ("1", "true", "yes", "on")
-    options: dict[str, Any] = {"trust_remote_code": trust}
     name = str(folder or os.environ["HF_MODEL_ID"])
-    if folder is None:
-        options["revision"] = os.environ.get("HF_MODEL_REVISION")
-        options["token"] = os.environ.get("HF_API_TOKEN")
-    elif (folder / CONFIGS[0]).exists():
-        architecture = (
-            json.loads((folder / CONFIGS[0]).read_bytes()).get("architectures") or [""]
-        )[0]
-        if not any(PROCESSOR.match(path.name) for path in folder.iterdir()):
+    options = options_of(name)
+    if folder and (folder / CONFIGS[0]).exists():
+        config = json.loads((folder / CONFIGS[0]).read_bytes())
+        architecture = (config.get("architectures") or [""])[0]
+        if os.environ.get("COHORT_IMAGE", "").startswith(IMAGE):
+            task = task or task_in(folder, config)
+        if "pretrained_cfg" in config:
+            # A model of timm has no files for its processor.
+            task = task or "image-classification"
+        elif not any(PROCESSOR.match(path.name) for path in folder.iterdir()):
             return Bare(getattr(transformers, architecture).from_pretrained(name).to(device))
         task = task or task_of(architecture)
-    elif not task:
+    elif folder and not task:
         kind = json.loads((folder / CONFIGS[1]).read_bytes()).get("task_type")
         kinds = {"CAUSAL_LM": "ForCausalLM", "SEQ_CLS": "ForSequenceClassification"}
         task = task_of(kinds.get(kind, str(kind)))
     print(f"cluster: serving the task {task or 'of ' + name}", file=sys.stderr)
+    if task in ("sentence-similarity", "text-ranking"):
+        sentences = Sentences(task, name, options)
+        getattr(sentences, "ranker" if task == "text-ranking" else "embedder")
+        return sentences
     # Version 5 has no pipelines for these.
     is_gone = SEQUENCE not in transformers.pipelines.get_supported_tasks()
     if is_gone and (key := REWRITTEN.get(str(task).split("_")[0])):
         model = transformers.AutoModelForSeq2SeqLM.from_pretrained(name, **options).to(device)
-        return Rewriter(model, transformers.AutoTokenizer.from_pretrained(name, **options), key)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, **options)
+        return Rewriter(model, tokenizer, str(task), key)
     if task == ANSWERING and task not in transformers.pipelines.get_supported_tasks():
         model = transformers.AutoModelForQuestionAnswering.from_pretrained(name, **options)
         return Answerer(
@@ -139,8 +175,8 @@ class Bare:
 class Rewriter:
     """Writes a text for a text, with an encoder and a decoder."""
 
-    def __init__(self, model: Any, tokenizer: Any, key: str) -> None:
-        self.model, self.tokenizer, self.key = model, tokenizer, key
+    def __init__(self, model: Any, tokenizer: Any, task: str, key: str) -> None:
+        self.model, self.tokenizer, self.task, self.key = model, tokenizer, task, key
 
     def __call__(self, inputs: Any, truncation: bool = False, **parameters: Any) -> Any:
         texts = [inputs] if isinstance(inputs, str) else inputs
@@ -155,6 +191,8 @@ class Rewriter:
 
 class Answerer:
     """Finds the answer to a question in a context."""
+
+    task = ANSWERING
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
         self.model, self.tokenizer = model, tokenizer

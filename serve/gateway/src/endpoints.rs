@@ -63,6 +63,7 @@ impl Endpoints {
             .route("/endpoints/{name}/invocations", post(invoke))
             .route("/endpoints/{name}/v1/chat/completions", post(invoke))
             .route("/endpoints/{name}/v1/completions", post(invoke))
+            .route("/endpoints/{name}/v1/embeddings", post(invoke))
             .route("/endpoints/{name}/v1/models", get(models))
             .route("/endpoints/{name}/v1/models/{*id}", get(models))
             .route("/endpoints/{name}/layout", get(models))

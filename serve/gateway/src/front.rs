@@ -262,7 +262,7 @@ async fn ping() -> axum::Json<serde_json::Value> {
 
 async fn no_such_path(uri: Uri) -> Response {
     let message = format!(
-        "there is nothing at `{}`: send requests for an endpoint to /endpoints/NAME/invocations or, for OpenAI's API, to /endpoints/NAME/v1/chat/completions, …/v1/completions or …/v1/models",
+        "there is nothing at `{}`: send requests for an endpoint to /endpoints/NAME/invocations or, for OpenAI's API, to /endpoints/NAME/v1/chat/completions, …/v1/completions, …/v1/embeddings or …/v1/models",
         uri.path()
     );
     refuse(StatusCode::NOT_FOUND, &message)

@@ -101,8 +101,8 @@ pub async fn openai_errors(request: Request, next: Next) -> Response {
         // A replica has written its own.
         None if response.headers().contains_key(header::CONTENT_TYPE) => return response,
         None => format!(
-            "{status} at `{path}`: built-in language models answer POST /v1/chat/completions, \
-             POST /v1/completions and GET /v1/models"
+            "{status} at `{path}`: language models answer POST /v1/chat/completions, \
+             POST /v1/completions and GET /v1/models, and models for embeddings POST /v1/embeddings"
         ),
     };
     let (mut head, _) = response.into_parts();

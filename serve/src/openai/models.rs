@@ -17,18 +17,15 @@ impl Models {
     pub(crate) fn of(reader: Option<&Reader>) -> Self {
         let adapters = reader.map(Reader::adapters).unwrap_or_default();
         let base = (!adapters.is_empty()).then_some(BASE);
-        let entry = |id: &str| {
-            json!({
-                "id": id,
-                "object": "model",
-                "created": now(),
-                "owned_by": "cohort",
-                "max_model_len": reader.map(Reader::window),
-                "chat": reader.and_then(Reader::call_form).is_some(),
-            })
-        };
+        let has_chat = reader.and_then(Reader::call_form).is_some();
+        let entry = |id: &str| entry(id, reader.map(Reader::window), has_chat);
         let others = adapters.iter().map(String::as_str);
         Self([DEFAULT].into_iter().chain(base).chain(others).map(entry).collect())
+    }
+
+    /// Those of a model without adapters. `window`: its longest text, in tokens.
+    pub(crate) fn one(window: Option<usize>, has_chat: bool) -> Self {
+        Self(vec![entry(DEFAULT, window, has_chat)])
     }
 
     pub(crate) fn list(&self) -> Value {
@@ -39,4 +36,15 @@ impl Models {
     pub(crate) fn find(&self, id: &str) -> &Value {
         self.0.iter().find(|entry| entry["id"] == id).unwrap_or(&self.0[0])
     }
+}
+
+fn entry(id: &str, window: Option<usize>, has_chat: bool) -> Value {
+    json!({
+        "id": id,
+        "object": "model",
+        "created": now(),
+        "owned_by": "cohort",
+        "max_model_len": window,
+        "chat": has_chat,
+    })
 }

@@ -7,10 +7,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::spec::command::OWN_PACKAGE;
+use python::hub;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{ExecError, HostCache, PythonEnvironment, file_error};
+use crate::host::gpu_use::has_driver;
 
 /// The variable with the folders in which Python looks for modules first.
 pub(super) const PATH: &str = "PYTHONPATH";
@@ -101,7 +103,12 @@ pub(super) fn offer(copies: &HostCache, site: &Path) -> Option<PathBuf> {
 impl Module {
     pub(super) fn unpack(&self) -> Result<Unpacked, ExecError> {
         let folder = unpack(&self.copies)?;
-        let python = python::requirements(&self.name).map(|path| PythonEnvironment {
+        let has_gpu = || {
+            has_driver() && std::env::var_os("CUDA_VISIBLE_DEVICES").is_none_or(|it| !it.is_empty())
+        };
+        let list =
+            if self.name == hub::ENGINE && has_gpu() { hub::ENGINE_ON_GPU } else { &self.name };
+        let python = python::requirements(list).map(|path| PythonEnvironment {
             cache: self.environments.clone(),
             requirements: folder.join(OWN_PACKAGE).join(path),
             command: self.name.clone(),

@@ -38,7 +38,7 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
             let name = args.name.clone().map_or_else(|| name_after(address.stem()), Ok)?;
             let hub = Hub::of_user()?;
             let pinned = hub.pin(address).await?;
-            (name, hub.fetch(&pinned).await?.path, Some(pinned.source))
+            (name, hub.fetch(&pinned, false).await?.path, Some(pinned.source))
         }
         None => {
             let stem = stem_of(&args.path)?;

@@ -71,7 +71,9 @@ fn lists(args: &Packages, to: &Path) -> Result<Vec<(String, PathBuf)>> {
         let expected = names.join(", ");
         return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
     }
-    let is_wanted = |name: &str| args.only.is_empty() || args.only.iter().any(|it| it == name);
+    // vLLM is very large, and only of use with a GPU.
+    let is_usual = |name: &str| args.only.is_empty() && name != "serving/hub/gpu";
+    let is_wanted = |name: &str| is_usual(name) || args.only.iter().any(|it| it == name);
     let mut lists = Vec::new();
     // All are written, because some include others.
     for (name, path) in python::lists() {

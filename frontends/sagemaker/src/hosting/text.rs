@@ -1,4 +1,5 @@
-//! The images of AWS for text generation, TGI and DJL. Their model is converted, and the built-in engine serves it.
+//! The images of AWS for text generation, TGI and DJL. Their model is converted for the built-in engine; if that
+//! lacks it, vLLM or `transformers` serves its files.
 //!
 //! Each of their settings that would change an answer is used or refused.
 
@@ -29,13 +30,22 @@ const MODEL_FOLDER: &str = "/opt/ml/model";
 const PROPERTIES: &str = "serving.properties";
 const PROPERTIES_BYTES_MAX: u64 = 1 << 20;
 const OTHERWISE: &str =
-    "or run vLLM as a program: see \"Other architectures\" in docs/guides/language-models.md";
+    "or deploy an image of your own: see \"Other architectures\" in docs/guides/language-models.md";
 
 /// The names of one setting each. The first that is set counts.
 const MODEL: [&str; 3] = ["OPTION_MODEL_ID", "HF_MODEL_ID", "MODEL_ID"];
 const REVISION: [&str; 4] = ["OPTION_REVISION", "HF_MODEL_REVISION", "HF_REVISION", "REVISION"];
 const QUANTIZE: [&str; 3] = ["OPTION_QUANTIZE", "HF_MODEL_QUANTIZE", "QUANTIZE"];
 const DTYPE: [&str; 2] = ["OPTION_DTYPE", "DTYPE"];
+/// Whether the other engines may run the code that comes with a model.
+const TRUST: [&str; 4] = [
+    "OPTION_TRUST_REMOTE_CODE",
+    "HF_MODEL_TRUST_REMOTE_CODE",
+    "HF_TRUST_REMOTE_CODE",
+    "TRUST_REMOTE_CODE",
+];
+/// The values of [`QUANTIZE`] that say how a model was saved.
+const SAVED_AS: [&str; 2] = ["gptq", "awq"];
 /// Those of which some values are available.
 const CHOICES: [&str; 6] = [
     "HF_TASK",
@@ -104,7 +114,7 @@ impl Settings {
             let is_available = match (name.as_str(), name.strip_prefix("OPTION_")) {
                 _ if ["", "false", "none"].contains(&&*lower) || used.contains(&&**name) => true,
                 ("HF_TASK" | "OPTION_TASK", _) => {
-                    ["text-generation", "generate"].contains(&&*lower)
+                    ["text-generation", "text2text-generation", "generate"].contains(&&*lower)
                 }
                 ("OPTION_ENGINE", _) => ["python", "mpi"].contains(&&*lower),
                 ("OPTION_ENTRYPOINT", _) => lower.starts_with("djl_python."),
@@ -122,6 +132,7 @@ impl Settings {
         for (name, value) in [&DTYPE[..], &QUANTIZE].into_iter().filter_map(|it| self.find(it)) {
             weights = Some(match &*value.to_lowercase() {
                 "auto" | "none" | "false" => continue,
+                saved if SAVED_AS.contains(&saved) => continue,
                 "fp32" | "float32" => "f32",
                 "fp16" | "float16" => "f16",
                 "bf16" | "bfloat16" => "bf16",
@@ -281,16 +292,32 @@ pub(super) async fn import(
             to
         }
     };
-    let fact = import_own(
-        &store::Store::open(&options.store, &options.store.uri)?,
-        name,
-        key,
-        &folder,
-        ALGORITHM,
-    )
-    .await?;
+    let quantization = python::hub::document(&folder, "config.json")["quantization_config"].take();
+    if let Some((variable, value)) = settings.find(&QUANTIZE)
+        && SAVED_AS.contains(&&*value.to_lowercase())
+        && quantization.is_null()
+    {
+        let text = format!(
+            "{variable} is `{value}`, but the model has no `quantization_config`: remove the variable"
+        );
+        return Err(ApiError::validation(text));
+    }
+    let (store, trust) =
+        (store::Store::open(&options.store, &options.store.uri)?, settings.value(&TRUST));
     let mut environment = settings.0;
     environment.retain(|name, _| name == FORMAT_VARIABLE || PASSED_ON.contains(&&**name));
+    if !folder.join(keys::MODEL_DESCRIPTOR).exists() {
+        let mut program = python::hub::program(name.clone(), true);
+        environment.extend(weights.map(|it| ("COHORT_WEIGHTS".to_owned(), it.to_owned())));
+        environment.extend(trust.map(|it| ("HF_TRUST_REMOTE_CODE".to_owned(), it)));
+        program.environment.extend(environment);
+        let fact = store::import_model(&store, &folder, key).await?;
+        return Ok(Files {
+            algorithm: String::new(),
+            fact: ModelFact { program: Some(program.into()), ..fact },
+        });
+    }
+    let fact = import_own(&store, name, key, &folder, ALGORITHM).await?;
     Ok(Files { algorithm: ALGORITHM.into(), fact: ModelFact { environment, ..fact } })
 }
 
@@ -338,7 +365,7 @@ mod tests {
                 "#option.x=1\roption.dtype = bf16\r\n",
                 Ok(Some("bf16")),
             ),
-            (json!({ "QUANTIZE": "awq" }), "", Err("QUANTIZE = `awq`")),
+            (json!({ "QUANTIZE": "fp8" }), "", Err("QUANTIZE = `fp8`")),
             (json!({ "ROPE_FACTOR": "2" }), "", Err("ROPE_FACTOR")),
             (json!({ "OPTION_API_KEY": "secret" }), "", Err("OPTION_API_KEY is not")),
             (json!({ "HF_TASK": "text-embedding" }), "", Err("HF_TASK")),

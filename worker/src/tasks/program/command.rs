@@ -149,6 +149,7 @@ pub(super) fn program(
         to: folders.changes(task).join(ENVIRONMENT),
         cache: site.cache("environments"),
     });
+    let has_own_packages = python::hub::is_module(spec.module());
     let module = spec.module().map(|name| site.module(name));
     let notebook = spec
         .notebook()
@@ -174,7 +175,7 @@ pub(super) fn program(
     });
     let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
     let (model, models) = (model.map(|model| site.model(model)), site.models());
-    let added = model.is_some().then(|| site.added());
+    let added = (model.is_some() && !has_own_packages).then(|| site.added());
     let store = match spec.channels.is_empty() && model.is_none() && former_packages.is_none() {
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),

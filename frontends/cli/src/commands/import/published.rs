@@ -4,26 +4,31 @@ use std::path::PathBuf;
 
 use algorithms::import::Format;
 use api::ExitClass;
+use api::protocol::events::ModelFact;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{Desired, KIND_MODEL};
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::model::Model;
+use coordinator_core::kinds::model::{Files, Model};
 use sagemaker::{TextModel, TextSource};
 use serve::DESCRIPTOR_FILE;
 
 use super::{Conversion, SOURCE_TAG, Staging, register, staging};
 use crate::args::Global;
+use crate::commands::models::store_files;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
-use crate::hub::{self, Address, Fetched, Hub, name_after};
+use crate::hub::{self, Address, Fetched, Hub, name_after, saved};
 
 /// Raise it when a conversion gives other files, so that those of earlier releases are made again.
 const CONVERTER: u32 = 1;
 
 /// The folder with the converted model on this machine, and the address of its commit. The folder never
-/// changes, so a job that is resumed finds the same weights.
-pub(in crate::commands) async fn on_this_machine(address: Address) -> Result<(PathBuf, Address)> {
+/// changes, so a job that is resumed finds the same weights. `takes_any`: a model that Python serves stays as it is.
+pub(in crate::commands) async fn on_this_machine(
+    address: Address,
+    takes_any: bool,
+) -> Result<(PathBuf, Address)> {
     let hub = Hub::of_user()?;
     let pinned = hub.pin(address).await?;
     let (source, exact) = (&pinned.source, Address::from(&pinned.source));
@@ -34,7 +39,10 @@ pub(in crate::commands) async fn on_this_machine(address: Address) -> Result<(Pa
     if folder.join(DESCRIPTOR_FILE).exists() {
         return Ok((folder, exact));
     }
-    let Fetched { path, doubtful } = hub.fetch(&pinned).await?;
+    let Fetched { path, doubtful } = hub.fetch(&pinned, takes_any).await?;
+    if takes_any && saved::is_for_python(&path) {
+        return Ok((path, exact));
+    }
     // A model that may be incomplete must not stand for the whole one later.
     let folder = all.join([&[name.as_str()][..], &doubtful].concat().join("--no-"));
     if folder.join(DESCRIPTOR_FILE).exists() {
@@ -75,11 +83,21 @@ pub(in crate::commands) async fn in_cluster(
     if let Some(known) = known.find(|it| it.desired != Desired::Deleted) {
         return Ok(known);
     }
-    let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned).await?.path);
+    let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned, true).await?.path);
     let (access, section) = Access::find(global)?;
     let folder = staging(global, &access)?;
-    conversion.run(&path, folder.path())?;
-    let fact = super::store(client, &section, &name, folder.path()).await?;
+    let fact = if saved::is_for_python(&path) {
+        saved::copy(&path, folder.path())?;
+        let program = python::hub::program(name.clone(), python::hub::writes_text(&path));
+        let fact = store_files(client, &section, folder.path()).await?;
+        Files {
+            algorithm: String::new(),
+            fact: ModelFact { program: Some(program.into()), ..fact },
+        }
+    } else {
+        conversion.run(&path, folder.path())?;
+        super::store(client, &section, &name, folder.path()).await?
+    };
     let taken = format!("first run `cluster import {} --name NAME`", pinned.address);
     let record = register(client, &section, name, (fact, folder.path()), &conversion)
         .await
@@ -111,9 +129,12 @@ pub async fn for_sagemaker(model: TextModel) -> Result<()> {
             })?;
             let hub = Hub::new(token.as_deref(), Some(&cache))?;
             let pinned = hub.pin(address).await?;
-            (hub.fetch(&pinned).await?.path, Some(pinned.source))
+            (hub.fetch(&pinned, true).await?.path, Some(pinned.source))
         }
     };
+    if saved::is_for_python(&path) {
+        return saved::copy(&path, &model.to);
+    }
     let format = model.weights.and_then(Format::named);
     // The requests of these images have defaults of their own.
     Conversion { format, ignores_generation_config: true, source }.run(&path, &model.to).map(drop)

@@ -181,10 +181,20 @@ impl<'a> Peer<'a> {
         }
         let listen = (Ipv4Addr::LOCALHOST, 0).into();
         let options = ServerOptions { listen, section: load_config(global)?.serve };
-        let server =
-            Server::bind(options, load(&locate(global, name).await?, false).await?).await?;
-        let url = format!("http://{}/v1", server.address());
-        tokio::spawn(server.run(CancellationToken::new()));
+        let (model, never) = (locate(global, name).await?, CancellationToken::new());
+        let module = model.fact.program.as_ref().and_then(|it| it.module());
+        let address = if module == Some(python::hub::ENGINE) {
+            let (server, files) = super::local::start(&model, options, false, false).await?;
+            let address = server.address();
+            tokio::spawn(async move { (server.run(never).await, files) });
+            address
+        } else {
+            let server = Server::bind(options, load(&model, false).await?).await?;
+            let address = server.address();
+            tokio::spawn(server.run(never));
+            address
+        };
+        let url = format!("http://{address}/v1");
         Ok(Self { global, name, url, is_in_this_process: true })
     }
 

@@ -326,7 +326,14 @@ pub(in crate::commands) async fn locate(global: &Global, text: &str) -> Result<L
     };
     match found {
         Found::Published(address) => {
-            Located::of_folder(text, published::on_this_machine(address).await?.0)
+            let path = published::on_this_machine(address, true).await?.0;
+            let mut found = Located::of_folder(text, path.clone())?;
+            // Whatever else the repository has, neither its scripts nor its packages are used.
+            if let Some(program) = &mut found.fact.program {
+                **program =
+                    python::hub::program(program.name.clone(), python::hub::writes_text(&path));
+            }
+            Ok(found)
         }
         Found::Folder(path) => Located::of_folder(text, path),
         Found::InCluster(_) => Err(missing("")),
@@ -477,7 +484,7 @@ pub(in crate::commands) async fn base(
     let address = Address::parse(&model.from)?;
     let is_published = address.is_some();
     if let Some(address) = address.filter(|_| global.is_local || !has_running_cluster(global)) {
-        let (folder, exact) = published::on_this_machine(address).await?;
+        let (folder, exact) = published::on_this_machine(address, false).await?;
         (path, model.from) = (folder, exact.to_string());
     }
     if is_path(&model.from, &path) {

@@ -18,7 +18,7 @@ use crate::args::Global;
 use crate::commands::{import, run};
 use crate::context::{Access, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
-use crate::hub::name_after;
+use crate::hub::{name_after, saved};
 
 /// MLflow's description of a model.
 const LOGGED: &str = "MLmodel";
@@ -39,12 +39,12 @@ pub(in crate::commands) fn is_path(text: &str, path: &Path) -> bool {
     path.is_file() || path.join(DESCRIPTOR_FILE).exists() || (path.exists() && !may_be_a_name)
 }
 
-/// An error if the path has a language model as other software saves it, and no script that serves it.
+/// An error if the path has a language model as other software saves it, which must first be imported.
 pub(super) fn refuse_foreign(path: &Path) -> Result<()> {
     let is_gguf = path.is_file() && path.extension().is_some_and(|it| it == "gguf");
     let whole = path.parent().filter(|_| path.is_file() && !is_gguf).unwrap_or(path);
     let is_saved = whole.join("config.json").exists() && !is_marked(whole) && !has_script(whole);
-    if !is_gguf && !is_saved {
+    if !is_gguf && (!is_saved || saved::is_for_python(whole)) {
         return Ok(());
     }
     let whole = if whole.as_os_str().is_empty() { Path::new(".") } else { whole };
@@ -69,7 +69,10 @@ pub(super) fn has_model(folder: &Path) -> bool {
 
 fn has_single_model(folder: &Path) -> bool {
     let is_model = |name: &String| ENDINGS.iter().any(|ending| name.ends_with(ending));
-    is_marked(folder) || has_script(folder) || files_in(folder).iter().any(is_model)
+    is_marked(folder)
+        || has_script(folder)
+        || files_in(folder).iter().any(is_model)
+        || saved::is_for_python(folder)
 }
 
 fn files_in(folder: &Path) -> Vec<String> {
@@ -108,6 +111,10 @@ pub(super) fn read(path: &Path) -> Result<(String, Option<CommandSpec>)> {
     let mut program = CommandSpec { sagemaker: true, ..CommandSpec::new(name, Vec::new()) };
     program.python =
         requirements(folder).map(|requirements| PythonSpec { requirements, is_fresh: false });
+    if !is_marked(folder) && !has_script(folder) && saved::is_for_python(folder) {
+        let own = python::hub::program(program.name, python::hub::writes_text(folder));
+        return Ok(("Hugging Face".into(), Some(CommandSpec { python: program.python, ..own })));
+    }
     if program.python.is_none() {
         program.shell = run::active_shell();
     }

@@ -103,7 +103,9 @@ pub(super) async fn start(
              `cluster export {id} --format files` writes its files"
         )));
     };
-    let is_server = programs().any(|(_, it)| it.image.is_some() || !it.argv.is_empty());
+    let is_server = programs().any(|(_, it)| {
+        it.image.is_some() || !(it.argv.is_empty() || python::hub::is_module(it.module()))
+    });
     if is_server || fact.places().next().is_some() {
         let why = if is_server { "has a server of its own" } else { "stands for many models" };
         let text = format!("model `{id}` {why}, so it needs an endpoint: `cluster deploy {id}`");

@@ -1,0 +1,76 @@
+//! Models as `save_pretrained` writes them, which the built-in engine lacks and Python serves.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use algorithms::import;
+use store::Tree;
+
+use super::{DOCUMENTS, INDEX, WEIGHTS, is_inside};
+use crate::error::{Context, Result};
+
+/// How the files end that describe a model and its tokenizer.
+const DESCRIBING: [&str; 8] =
+    [".json", ".txt", ".model", ".jinja", ".py", ".spm", ".tiktoken", ".codes"];
+/// How the copies for other libraries begin, and the file that Cohort would take for its own.
+const OTHERS: [&str; 8] = [
+    ".",
+    "onnx/",
+    "openvino/",
+    "coreml/",
+    "original/",
+    "checkpoint-",
+    "consolidated",
+    "model.json",
+];
+
+/// Whether a model with these files is such a one. The folder has at least its `config.json`.
+pub(super) fn needs_python(folder: &Path, files: &BTreeSet<String>) -> bool {
+    let config = python::hub::document(folder, "config.json");
+    let is_model = config["model_type"].is_string() || config["pretrained_cfg"].is_object();
+    let has = |name: &str| files.contains(name);
+    let is_other_task = has("modules.json")
+        || config["architectures"][0].as_str().is_some_and(|it| it.ends_with("Classification"));
+    let is_whole = (has(WEIGHTS) || has(INDEX)) && has(DOCUMENTS[0]);
+    let is_built_in = is_whole && !is_other_task && import::check_config(&config).is_ok();
+    is_model && !is_built_in && needed(files).any(|name| is_weights(name) && !name.contains('/'))
+}
+
+/// The same for a folder of this machine.
+pub fn is_for_python(folder: &Path) -> bool {
+    let all = fs::read_dir(folder).into_iter().flatten().flatten();
+    needs_python(folder, &all.filter_map(|it| it.file_name().into_string().ok()).collect())
+}
+
+fn is_weights(name: &str) -> bool {
+    name.ends_with(".safetensors") || (name.contains("pytorch_model") && name.ends_with(".bin"))
+}
+
+/// The files that `transformers` and `sentence-transformers` read. Pickles only count in a folder without safetensors.
+pub(super) fn needed(files: &BTreeSet<String>) -> impl Iterator<Item = &str> {
+    let usable = || {
+        let all = files.iter().map(String::as_str);
+        all.filter(|name| is_inside(name) && !OTHERS.iter().any(|it| name.starts_with(it)))
+    };
+    let safe = usable().filter(|name| name.ends_with(".safetensors"));
+    let safe = BTreeSet::from_iter(safe.map(|name| Path::new(name).parent()));
+    usable().filter(move |name| match name.contains("pytorch_model") {
+        true => !safe.contains(&Path::new(name).parent()),
+        false => is_weights(name) || DESCRIBING.iter().any(|it| name.ends_with(it)),
+    })
+}
+
+/// Puts those files into another folder. The hub's cache has only links to them.
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
+    let files = Tree::of_folder(from)?.entries.into_keys().collect();
+    for name in needed(&files).filter(|name| from.join(name).is_file()) {
+        let target = to.join(name);
+        let copied = from.join(name).canonicalize().and_then(|file| {
+            fs::create_dir_all(target.with_file_name(""))?;
+            fs::hard_link(&file, &target).or_else(|_| fs::copy(&file, &target).map(drop))
+        });
+        copied.or_usage(format!("cannot copy `{name}` to `{}`", to.display()))?;
+    }
+    Ok(())
+}

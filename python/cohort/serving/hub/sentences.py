@@ -1,0 +1,129 @@
+"""Embeddings and reranking. sentence-transformers reads the model's files, so all its modules count."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any
+
+from ..formats import Refused
+from ..script import Unusable
+
+# Texts of so many tokens together keep the processor busy, and their values stay in its cache.
+BATCH = 32
+
+
+class Sentences:
+    """A model by its folder or name. Each use loads it when it is first needed."""
+
+    def __init__(self, task: str, name: str, options: dict[str, Any]) -> None:
+        self.task, self.name, self.options = task, name, options
+
+    def load(self, kind: str) -> Any:
+        try:
+            import sentence_transformers
+        except ImportError:
+            raise Unusable("add sentence-transformers to the model's requirements") from None
+        model = getattr(sentence_transformers, kind)(self.name, **self.options).eval()
+        for part in model.modules():
+            if type(part).__name__ in ("BertModel", "RobertaModel", "XLMRobertaModel"):
+                fuse(part)
+        return model
+
+    @functools.cached_property
+    def embedder(self) -> Any:
+        return self.load("SentenceTransformer")
+
+    @functools.cached_property
+    def ranker(self) -> Any:
+        ranker = self.load("CrossEncoder")
+        if ranker.num_labels != 1:
+            raise Refused(400, f"the model has {ranker.num_labels} classes, expected one score")
+        return ranker
+
+    def prompt(self, name: Any) -> str:
+        """What the model's files put before a text."""
+        prompts = {name: text for name, text in self.embedder.prompts.items() if text}
+        if name is not None and (not isinstance(name, str) or name not in prompts):
+            raise Refused(400, f"`prompt_name` is {name!r:.80}, expected one of {list(prompts)}")
+        return str(prompts.get(name or self.embedder.default_prompt_name, ""))
+
+    def embed(self, texts: list[str], prompt: str) -> Any:
+        return self.embedder.encode(texts, prompt=prompt, batch_size=BATCH, show_progress_bar=False)
+
+    def count(self, texts: list[str], prompt: str) -> int:
+        """The tokens that the model reads."""
+        features = self.embedder.preprocess(texts, prompt=prompt)
+        return (
+            int(features["attention_mask"].sum())
+            if "attention_mask" in features
+            else len(features["input_ids"])
+        )
+
+    def rank(self, query: str, texts: list[str]) -> list[tuple[int, float]]:
+        """The places of the texts with their scores, the best first."""
+        scores = self.ranker.predict([(query, text) for text in texts], show_progress_bar=False)
+        return sorted(enumerate(scores.tolist()), key=lambda pair: -pair[1])
+
+
+def fuse(model: Any) -> None:
+    """Lets BERT on a processor skip the padding, with matrices that are packed once."""
+    import torch
+    from transformers.modeling_outputs import BaseModelOutputWithPooling
+
+    config, usual = model.config, model.forward
+    is_plain = (
+        config.hidden_act == "gelu" and not config.is_decoder and model.dtype == torch.float32
+    )
+    if not is_plain or model.device.type != "cpu" or not torch.backends.mkldnn.is_available():
+        return
+
+    def linear(*parts: Any, then: str = "none") -> Any:
+        weight, bias = (
+            torch.cat([getattr(it, name).detach() for it in parts]) for name in ("weight", "bias")
+        )
+        packed, exact = (
+            torch.ops.mkldnn._reorder_linear_weight(weight, 256),
+            "none" if then == "gelu" else "",
+        )
+        return lambda rows: torch.ops.mkldnn._linear_pointwise(rows, packed, bias, then, [], exact)
+
+    def forward(
+        input_ids: Any, attention_mask: Any, token_type_ids: Any = None, **rest: Any
+    ) -> Any:
+        if rest.get("output_hidden_states") or config.output_hidden_states:
+            return usual(input_ids, attention_mask, token_type_ids, **rest)
+        states = model.embeddings(input_ids=input_ids, token_type_ids=token_type_ids)
+        (count, length, width), places = states.shape, attention_mask.flatten().nonzero()[:, 0]
+        rows, seen = states.view(-1, width)[places], attention_mask.bool()[:, None, None]
+        padded = rows.new_zeros(count * length, 3 * width)
+        for layer, (split, join, widen, narrow) in zip(model.encoder.layer, matrices, strict=True):
+            heads = padded.index_copy_(0, places, split(rows)).view(
+                count, length, 3, config.num_attention_heads, -1
+            )
+            found = torch.nn.functional.scaled_dot_product_attention(
+                *heads.permute(2, 0, 3, 1, 4), seen
+            )
+            found = found.transpose(1, 2).reshape(-1, width).index_select(0, places)
+            rows = layer.attention.output.LayerNorm(join(found).add_(rows))
+            rows = layer.output.LayerNorm(narrow(widen(rows)).add_(rows))
+        states.view(-1, width).index_copy_(0, places, rows)
+        return BaseModelOutputWithPooling(states, model.pooler and model.pooler(states))
+
+    tokens, mask = torch.arange(5, 21).view(2, 8), torch.tensor([[1] * 8, [1] * 5 + [0] * 3])
+    try:
+        matrices = [
+            (
+                linear(it.attention.self.query, it.attention.self.key, it.attention.self.value),
+                linear(it.attention.output.dense),
+                linear(it.intermediate.dense, then="gelu"),
+                linear(it.output.dense),
+            )
+            for it in model.encoder.layer
+        ]
+        with torch.no_grad():
+            ours, theirs = (it(tokens, mask)[0][mask.bool()] for it in (forward, usual))
+        torch.testing.assert_close(ours, theirs, atol=1e-4, rtol=1e-4)
+        model.forward = functools.wraps(usual)(forward)
+    except (AttributeError, RuntimeError, AssertionError) as error:
+        print(f"cluster: the model computes without the fused path: {error}", file=sys.stderr)
