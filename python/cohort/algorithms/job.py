@@ -174,6 +174,15 @@ class Job:
             found[name] = Channel(name, data / name, kind, is_sharded)
         return found
 
+    def check_channels(self) -> None:
+        known = [*self.schema["channels"]]
+        # JumpStart's name for it.
+        if "training" in known and self.channels.keys() & {"train", "training"} == {"training"}:
+            self.channels["train"] = self.channels.pop("training")
+        if self.channels.keys() - {*known, "code"} or "train" not in self.channels:
+            found, others = ", ".join(self.channels), ", ".join(known[1:])
+            sys.exit(f"found the channels {found}, expected train and any of {others}")
+
     def say(self, text: str) -> None:
         """A line of the log, once for all instances."""
         if self.rank == 0:

@@ -8,6 +8,7 @@ import random
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -23,6 +24,18 @@ T = TypeVar("T")
 
 def device() -> Any:
     return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+
+
+def save(folder: Path, network: Any, arguments: Sequence[Any]) -> None:
+    """`arguments`: those of the network's constructor."""
+    torch.save({"arguments": arguments, "weights": network.state_dict()}, folder / "model.pt")
+
+
+def load(folder: Path, make: Callable[..., Any]) -> Any:
+    found = torch.load(folder / "model.pt", "cpu", weights_only=True)
+    network = make(*found["arguments"])
+    network.load_state_dict(found["weights"])
+    return network.to(device()).eval()
 
 
 class Checkpoint:
@@ -146,13 +159,7 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
         advice = "; use more instances" * is_parallel
         job.say(f"only one of the {job.gpus} GPUs of an instance is used{advice}")
     try:
-        known = [*job.schema["channels"]]
-        # JumpStart's name for it.
-        if "training" in known and job.channels.keys() & {"train", "training"} == {"training"}:
-            job.channels["train"] = job.channels.pop("training")
-        if job.channels.keys() - {*known, "code"} or "train" not in job.channels:
-            found, others = ", ".join(job.channels), ", ".join(known[1:])
-            raise Refusal(f"found the channels {found}, expected train and any of {others}")
+        job.check_channels()
         if job.count > 1 and not is_parallel:
             raise Refusal(f"found {job.count} instances, but {job.schema['name']} trains on one")
         train(job)

@@ -1,0 +1,45 @@
+"""Turns rows of an entity and an address into two numbers each."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+import socket
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import numpy
+
+from ...files import Refusal, shown
+
+# For the reader of tables. Among texts it can only guess at a header, but an address shows it.
+OPTIONS: dict[str, Any] = {"header": False, "rest": "text"}
+NAME = re.compile(r"[^\W\d][^.:]*")
+
+
+@functools.lru_cache(1 << 16)
+def key_of(entity: str) -> int:
+    """The model keeps no names."""
+    digest = hashlib.blake2b(entity.encode(errors="replace"), digest_size=8).digest()
+    return int.from_bytes(digest, "big", signed=True)
+
+
+def encode(rows: Iterable[Sequence[Any]], place: Callable[[int], str], is_table: bool) -> Any:
+    """`is_table`: whether the first row can be a header."""
+    found = []
+    for at, row in enumerate(rows):
+        if len(row) != 2:
+            raise Refusal(f"{place(at)} has {len(row)} cells, expected an entity and its address")
+        entity, address = ("" if it is None else str(it).strip() for it in row)
+        try:
+            number = int.from_bytes(socket.inet_pton(socket.AF_INET, address), "big")
+        except (OSError, ValueError):
+            if is_table and at == 0 and NAME.fullmatch(address):
+                continue
+            expected = "expected an IPv4 address such as 192.0.2.1"
+            raise Refusal(f"{place(at)}: the second cell is {shown(address)}, {expected}") from None
+        if not entity:
+            raise Refusal(f"{place(at)}: the first cell is empty, expected the name of an entity")
+        found += [key_of(entity), number]
+    return numpy.array(found, "int64").reshape(-1, 2)

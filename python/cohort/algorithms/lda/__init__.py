@@ -1,0 +1,1 @@
+"""Latent Dirichlet allocation, by variational EM with NumPy and SciPy."""

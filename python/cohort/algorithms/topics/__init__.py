@@ -1,0 +1,1 @@
+"""What LDA and the Neural Topic Model share."""
