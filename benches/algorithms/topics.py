@@ -64,7 +64,9 @@ def autoencoder(data: Path, clock: pair.Clock) -> float:
     def loss(counts: Any) -> Any:
         mean, spread = encoder(counts).chunk(2, dim=1)
         logs = decoder(mean + torch.randn_like(mean) * (spread / 2).exp()).log_softmax(1)
-        return ((mean**2 + spread.exp() - spread - 1).sum() / 2 - (counts * logs).sum()) / len(counts)
+        return ((mean**2 + spread.exp() - spread - 1).sum() / 2 - (counts * logs).sum()) / len(
+            counts
+        )
 
     optimizer = torch.optim.Adam([*encoder.parameters(), *decoder.parameters()], 0.01)
     for _ in range(EPOCHS):
@@ -124,7 +126,9 @@ if __name__ == "__main__":
     ips = job("ipinsights", "networks", "validation", vector_dim=SIZE, mini_batch_size=BATCH)
     loss, area, ratio = "validation:total_loss", "validation:discriminator_auc", 0.91
     pair.main(
-        pair.Case("lda", lda, {"scikit-learn": scikit_learn}, "perplexity", False, ratio, perplexity),
+        pair.Case(
+            "lda", lda, {"scikit-learn": scikit_learn}, "perplexity", False, ratio, perplexity
+        ),
         pair.Case("ntm", ntm, {"PyTorch": autoencoder}, loss, False, ratio),
         pair.Case("ipinsights", ips, {"PyTorch": embeddings}, area, True, ratio),
     )

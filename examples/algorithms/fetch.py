@@ -211,8 +211,8 @@ def review_words(folder: Path) -> None:
     texts = widedeep("WomensClothingE-CommerceReviews")["Review Text"].dropna()
     documents = [collections.Counter(re.findall("[a-z]{3,}", it.lower())) for it in texts]
     common = collections.Counter(word for it in documents for word in it).most_common(1060)[60:]
-    table = pandas.DataFrame({word: [it.get(word, 0) for it in documents] for word, _ in common})
-    write_parts(folder, table)
+    columns = {word: numpy.array([it.get(word, 0) for it in documents]) for word, _ in common}
+    write_parts(folder, pandas.DataFrame(columns))
 
 
 @data_set

@@ -360,6 +360,11 @@ fn tritons_client_and_image_serve_a_model_repository() {
 }
 
 #[test]
+fn lda_ntm_and_ip_insights_learn_and_answer() {
+    check_with("COHORT_TEST_SAGEMAKER", "topics");
+}
+
+#[test]
 fn object_detection_learns_classes_and_boxes() {
     check("detection");
 }

@@ -69,12 +69,6 @@ same(
 )
 
 refused(
-    "image-classification, ",
-    start,
-    "no",
-    image="382416733822.dkr.ecr.us-east-1.amazonaws.com/lda:1",
-)
-refused(
     "`mpi` without `entry_point`",
     start,
     "no",

@@ -37,6 +37,23 @@ macro_rules! files {
     };
 }
 
+/// The example of a built-in algorithm whose job has its name, and whose data `fetch.py` gets.
+macro_rules! algorithm {
+    ($name:literal, $file:literal, $data:literal, $description:literal) => {
+        Example {
+            name: $name,
+            description: $description,
+            files: files!("algorithms" => "": [$file, "fetch.py"]),
+            next: &[
+                concat!("uv run fetch.py ", $data),
+                UP,
+                concat!("cluster submit ", $file, " --follow"),
+                concat!("cluster predict ", $name, " --input data/", $data, "/sample.csv"),
+            ],
+        }
+    };
+}
+
 // `rust-lm` is missing because it trains on the sources of the crates in the repository's Cargo.lock.
 const EXAMPLES: &[Example] = &[
     Example {
@@ -92,6 +109,9 @@ const EXAMPLES: &[Example] = &[
         files: files!("fashion-mnist" => "": ["README.md", "job.toml"]),
         next: &["sudo apt-get install dataset-fashion-mnist", "cluster submit --local job.toml"],
     },
+    algorithm!("lda", "lda.toml", "review-words", "find topics in reviews; needs uv"),
+    algorithm!("ntm", "ntm.toml", "review-words", "find topics with a neural network; needs uv"),
+    algorithm!("ipinsights", "ipinsights.toml", "networks", "score IP addresses; needs uv and npm"),
     Example {
         name: "pytorch",
         description: "your own script on two ranks, in three ways; needs PyTorch",

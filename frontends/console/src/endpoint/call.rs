@@ -76,6 +76,7 @@ pub(super) async fn section(
             Some(Example::new(JSON, r#"{"prompt": "Once upon a time", "max_tokens": 32}"#, ""))
         }
         "blazingtext" => Some(Example::new(JSON, r#"{"instances": ["text"]}"#, "")),
+        "ipinsights" => Some(Example::new("text/csv", "user,192.0.2.1", "")),
         "forecasting-deepar" => Some(Example::new(
             JSON,
             r#"{"instances": [{"start": "2024-01-01", "target": [4, 10, 6, 7]}]}"#,

@@ -29,14 +29,20 @@ class LazyAdam(torch.optim.Optimizer):  # type: ignore[misc, unused-ignore]
         for parameter in self.param_groups[0]["params"]:
             weights, gradient, state = parameter.data, parameter.grad, self.state[parameter]
             if not state:
-                state |= {"at": 0, "moments": weights.new_zeros(len(weights), 2, *weights.shape[1:])}
+                state |= {
+                    "at": 0,
+                    "moments": weights.new_zeros(len(weights), 2, *weights.shape[1:]),
+                }
             state["at"] += 1
             rows = torch.arange(len(weights), device=weights.device)
             if gradient.is_sparse:
                 rows, gradient = gradient._indices()[0], gradient._values()
             own, moments = weights.index_select(0, rows), state["moments"].index_select(0, rows)
             gradient = gradient.add(own, alpha=decay)
-            mean, square = moments[:, 0].lerp_(gradient, 0.1), moments[:, 1].lerp_(gradient**2, 0.001)
+            mean, square = (
+                moments[:, 0].lerp_(gradient, 0.1),
+                moments[:, 1].lerp_(gradient**2, 0.001),
+            )
             size = rate * math.sqrt(1 - 0.999 ** state["at"]) / (1 - 0.9 ** state["at"])
             weights.index_copy_(0, rows, own.addcdiv_(mean, square.sqrt() + 1e-8, value=-size))
             state["moments"].index_copy_(0, rows, moments)
@@ -70,7 +76,9 @@ def curves(network: Network, rows: Any) -> list[Any]:
     right, *wrong = (network.scores(numpy.column_stack([true[:, 0], it])) for it in addresses)
     kinds = {"all": wrong, "random addresses": wrong[:1], "shuffled addresses": wrong[1:]}
     scores = {name: numpy.concatenate([right, *it]) for name, it in kinds.items()}
-    drawn = {name: results.roc(numpy.arange(len(it)) < len(true), it) for name, it in scores.items()}
+    drawn = {
+        name: results.roc(numpy.arange(len(it)) < len(true), it) for name, it in scores.items()
+    }
     return [(name, *it) for name, it in drawn.items() if it]
 
 
@@ -105,8 +113,8 @@ def train(job: Job) -> None:
         addresses = network.encode(*used(network.parts, places)).unflatten(0, (-1, len(batch)))
         own = functional.embedding(*used(network.owners, owners[batch]))
         others = [(own * addresses[0].roll(at + 1, 0)).sum(1) for at in range(shuffles)]
-        right, *wrong = [*(own * addresses).sum(2), *others]
-        loss = functional.softplus(torch.cat([-right, *wrong])).mean()
+        right, *wrong = (own * addresses).sum(2).unbind()
+        loss = functional.softplus(torch.cat([-right, *wrong, *others])).mean()
         training.learn(loss, {LOSS: loss.item() * len(batch) / len(rows)})
         if not state["done"]:
             tested = {} if held is None else {AUC: curves(network, held)[0][1]}
@@ -115,7 +123,9 @@ def train(job: Job) -> None:
             state["is_over"] = state["epochs"] == given["epochs"]
 
     def draw(_: int) -> list[Any]:
-        name, own = ("train", rows[:: len(rows) // SAMPLE + 1]) if held is None else ("validation", held)
+        name, own = (
+            ("train", rows[:: len(rows) // SAMPLE + 1]) if held is None else ("validation", held)
+        )
         return [pictures.roc(name, curves(network, own))]
 
     training.finish(lambda: loop.save(job.model, network, shape), draw)

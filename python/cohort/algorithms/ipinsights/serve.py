@@ -36,7 +36,9 @@ class Served(Defaults):
             raise Refused(400, str(refusal)) from None
         data = torch.as_tensor(found, device=loop.device())
         if unknown := int((model.rows_of(data[:, 0]) == 0).sum()):
-            tables.notes.append(f"{counted(unknown, 'row')} with an unknown entity: dot_product is 0")
+            tables.notes.append(
+                f"{counted(unknown, 'row')} with an unknown entity: dot_product is 0"
+            )
         return data
 
     def predict(self, data: Any, model: Any) -> Any:

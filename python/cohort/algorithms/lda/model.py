@@ -74,7 +74,9 @@ class Model(NamedTuple):
         """As on SageMaker: a list of MXNet's arrays, each dense, on the processor and of float32."""
         parts = [struct.pack("<3Q", 0x112, 0, 2)]
         for it in self:
-            parts.append(struct.pack(f"<IiI{it.ndim}q3i", 0xF993FAC9, 0, it.ndim, *it.shape, 1, 0, 0))
+            parts.append(
+                struct.pack(f"<IiI{it.ndim}q3i", 0xF993FAC9, 0, it.ndim, *it.shape, 1, 0, 0)
+            )
             parts.append(it.astype("<f4").tobytes())
         (folder / FILE).write_bytes(b"".join(parts) + bytes(8))
 

@@ -31,23 +31,17 @@ def layers_of(text: str, topics: int) -> list[int]:
 
 
 def optimizer_of(given: dict[str, Any], network: Network) -> Any:
-    optim, kind = torch.optim, given["optimizer"]
-    options = {"lr": given["learning_rate"], "weight_decay": given["weight_decay"]}
-    make, more = {
-        "adam": (optim.Adam, {"fused": True}),
-        "adadelta": (optim.Adadelta, {"lr": 1.0}),
-        "adagrad": (optim.Adagrad, {}),
-        "rmsprop": (optim.RMSprop, {}),
-        "sgd": (optim.SGD, {}),
-    }[kind]
-    return make(network.parameters(), **options | more)
+    kind, options = given["optimizer"], {"weight_decay": given["weight_decay"]}
+    options["lr"] = 1.0 if kind == "adadelta" else given["learning_rate"]
+    make = getattr(torch.optim, {"sgd": "SGD", "rmsprop": "RMSprop"}.get(kind, kind.title()))
+    return make(network.parameters(), **options, **({"fused": True} if kind == "adam" else {}))
 
 
 def train(job: Job) -> None:
     corpus, given = Corpus(job), job.settings
     counts, topics = corpus.counts["train"], given["num_topics"]
     sizes = [corpus.width, *layers_of(given["encoder_layers"], topics)]
-    shape = [sizes, topics, given["encoder_layers_activation"], given["batch_norm"]]
+    shape = (sizes, topics, given["encoder_layers_activation"], given["batch_norm"])
     network = Network(*shape)
     # The topics need only learn how documents differ from the frequencies of the words.
     network.decoder.weight.data *= 0.1
@@ -59,7 +53,7 @@ def train(job: Job) -> None:
     training = loop.Loop(job, network.to(loop.device()), optimizer_of(given, network))
     state = training.state
 
-    def batches(dice: random.Random) -> list[Any]:
+    def batches(dice: random.Random) -> Any:
         order = numpy.random.default_rng(dice.getrandbits(64)).permutation(counts.shape[0])
         return numpy.array_split(order[:drawn], steps)
 
@@ -80,7 +74,9 @@ def train(job: Job) -> None:
             metrics = {"train:total_loss": state["sums"]["loss"] / drawn, **measure("validation")}
             *_, watched = metrics.values()
             training.report(state["epochs"], metrics, watched, watched * given["tolerance"])
-            is_stuck = state["waited"] >= given["num_patience_epochs"] and state["step"] >= STEPS_MIN
+            is_stuck = (
+                state["waited"] >= given["num_patience_epochs"] and state["step"] >= STEPS_MIN
+            )
             state["is_over"] = is_stuck or state["epochs"] == given["epochs"]
 
     def draw(at: int) -> list[Any]:

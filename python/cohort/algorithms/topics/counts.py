@@ -29,14 +29,14 @@ COUNT_MAX, WORDS_MAX, ROWS_AT_ONCE = 1e9, 10_000_000, 256
 Place = Callable[[int], str]
 
 
-def checked(counts: Any, width: int | None, place: Place) -> Any:
+def checked(counts: Any, width: int, place: Place, first: int = 0) -> Any:
     counts = sparse.csr_matrix(counts)
-    if width and counts.shape[1] != width:
+    if counts.shape[1] != width:
         found = f"{counts.shape[1]} counts, expected {width}"
         raise Refusal(f"{place(0)} has {found}: one for each word (feature_dim), and no label")
     if (wrong := numpy.flatnonzero(~((counts.data >= 0) & (counts.data <= COUNT_MAX)))).size:
         at = wrong[0]
-        row = int(counts.indptr.searchsorted(at, "right")) - 1
+        row = first + int(counts.indptr.searchsorted(at, "right")) - 1
         found = "empty" if numpy.isnan(counts.data[at]) else f"{counts.data[at]:g}"
         which = f"the count in column {counts.indices[at] + 1}"
         raise Refusal(f"{place(row)}: {which} is {found}, expected 0 to {COUNT_MAX:,.0f}")
@@ -60,13 +60,15 @@ def of_tensors(tensors: Iterable[Tensor | None], width: int | None, place: Place
             size, places = own.size, numpy.flatnonzero(own)
             own = own.reshape(-1)[places]
         if size != (width := width or min(size, WORDS_MAX)) or not size:
-            raise Refusal(f"{place(at)} has {size} counts, expected {width or 'some'} (feature_dim)")
+            raise Refusal(
+                f"{place(at)} has {size} counts, expected {width or 'some'} (feature_dim)"
+            )
         fits = ((places >= 0) & (places < width) & (places % 1 == 0)).all()
         if not fits or own.ndim != 1 or own.shape != places.shape:
             raise Refusal(f"{place(at)}: expected a key from 0 to {width - 1} for each value")
         values.append(own)
         keys.append(places.astype("int32"))
-    if not values:
+    if not values or not width:
         raise Refusal("there are no rows")
     parts = numpy.concatenate(values), numpy.concatenate(keys), numpy.cumsum([0, *map(len, keys)])
     return checked(sparse.csr_matrix(parts, (len(keys), width)), width, place)
@@ -133,8 +135,7 @@ class Corpus:
                 cells = formats.plain_rows("".join(lines).encode())
                 if cells is None or len(cells) != len(lines):
                     raise Refusal(f"{found.place(first)} or a later row is empty, expected counts")
-                place = lambda at, first=first: found.place(first + at)  # noqa: E731
-                parts.append(checked(cells[:, kept], self.width, place))
+                parts.append(checked(cells[:, kept], self.width, found.place, first))
                 first += len(lines)
         return parts
 
@@ -176,13 +177,17 @@ class Topics(Defaults):
                 return checked(cells, self.width, place)
             if kind in (JSON, JSON_LINES):
                 rows = instances.features(body, kind)
-                found = (Tensor(it["values"], it.get("keys", ()), it.get("shape", ())) for it in rows)
+                found = (
+                    Tensor(it["values"], it.get("keys", ()), it.get("shape", ())) for it in rows
+                )
                 return of_tensors(found, self.width, place)
             if kind == RECORDIO:
                 return of_records(bytes(body), "the request", self.width)
         except Refusal as refusal:
             raise Refused(400, str(refusal)) from None
-        raise Refused(415, f"content type {kind}: expected {CSV}, {JSON}, {JSON_LINES} or {RECORDIO}")
+        raise Refused(
+            415, f"content type {kind}: expected {CSV}, {JSON}, {JSON_LINES} or {RECORDIO}"
+        )
 
     def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
         return instances.answer({self.field: prediction}, accept)
