@@ -218,8 +218,9 @@ impl Kind for Image {
                 record.status.remove(&version).ok_or_else(missing)?;
             }
             Some(Edit::Put { digest, image, hosts }) => {
-                let mut digests = image.parts.iter().chain([&digest]);
-                digests.try_for_each(|it| check_digest(it).map(drop)).map_err(Refusal::Invalid)?;
+                for named in image.parts.iter().chain([&digest]) {
+                    check_digest(named).map_err(Refusal::Invalid)?;
+                }
                 image.tags.iter().try_for_each(|it| check_tag(it)).map_err(Refusal::Invalid)?;
                 record.status.put(digest, Stored { pushed_ms: view.now.0, ..image }, hosts);
                 if json!(record.status).to_string().len() > STATUS_BYTES_MAX {
