@@ -17,6 +17,7 @@ mod network;
 mod notebook;
 mod opt_ml;
 mod python;
+mod registry;
 mod replica;
 pub(crate) mod seccomp;
 pub(crate) mod start;
@@ -60,6 +61,7 @@ pub(crate) use python::{
     use_package_folder,
 };
 pub use python::{Filled, PythonSupport, fill_folder, python_support, requirements};
+pub(crate) use registry::OwnRegistry;
 use replica::Replica;
 pub(crate) use start::Start;
 pub(crate) use stored::StoredData;

@@ -1,4 +1,4 @@
-//! What answers at the HTTP ports of the coordinators: the console, MLflow's API and SageMaker's.
+//! What answers at the HTTP ports of the coordinators: the console, MLflow's API, SageMaker's, and the registry of images.
 
 use std::sync::Arc;
 
@@ -54,6 +54,9 @@ pub fn start(
         store: store.clone(),
         keys: keys.clone(),
     });
+    let registry =
+        oci::RegistryOptions { client: client.clone(), store: store.clone(), keys: keys.clone() };
+    tokio::spawn(oci::sweep_forever(client.clone(), store.clone()));
     let apps_url = config.http.apps_url.trim_end_matches('/');
     let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
     let urls = [apps_url, config.openid.console_url.trim_end_matches('/')].into_iter();
@@ -79,7 +82,13 @@ pub fn start(
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console).merge(catalogue.router());
     Ok((
-        Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() },
+        Fronts {
+            aws,
+            reports,
+            apps,
+            routed: console.merge(mlflow).merge(oci::router(registry)),
+            ..Fronts::default()
+        },
         handlers,
     ))
 }

@@ -9,6 +9,7 @@ use api::Address;
 use api::config::{StoreSection, TlsSection};
 use api::resources::InstanceSize;
 use api::schema::AlgorithmSchema;
+pub(crate) use api::spec::image::ACCOUNT;
 use client::ClusterClient;
 use coordinator_core::kinds::child::Sender;
 use coordinator_core::rights::Action;
@@ -20,8 +21,6 @@ use store::{Buckets, SigningKeys, Store, StoreError};
 use crate::catalogue::Catalogue;
 use crate::error::Result;
 
-/// Account number in the names of resources.
-pub(crate) const ACCOUNT: &str = "000000000000";
 /// How long an answer waits for a change, if the caller would only ask again much later. Clients wait a minute for an
 /// answer.
 pub(crate) const HOLD: Duration = Duration::from_secs(45);

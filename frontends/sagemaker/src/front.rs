@@ -95,6 +95,7 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
                     return outside::answer(&api.options.store, &pass, &request).await;
                 }
                 operations::check(&api, &operation, &mut request)?;
+                crate::ecr::prefer_kept(&api, &mut request).await?;
                 rights::allow_addresses(&api.options, &pass, &operation, &request).await?;
                 let call = Call::new(&api, &caller, &operation, &request);
                 Ok(json(&operations::answer(call).await?))
@@ -116,6 +117,12 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
                 let (operation, request) = parse(&head.headers, &body)?;
                 let call = Call::new(&api, &caller, &operation, &request);
                 Ok(json(&crate::codebuild::answer(call).await?))
+            }
+            "ecr" => {
+                let (operation, request) = parse(&head.headers, &body)?;
+                let call = Call::new(&api, &caller, &operation, &request);
+                // Its names are no names of records.
+                Ok(self::json(&crate::ecr::answer(call, &pass, scope.access_key).await?, None))
             }
             "sns" => Ok(crate::topics::answer(&caller, &body)),
             "sts" | "iam" if body.len() > sizes::TEXT_BYTES_MAX => {

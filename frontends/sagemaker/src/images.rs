@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use api::Name;
 use api::schema::{AlgorithmSchema, Engine};
 use api::spec::command::{CommandSpec, ImageSpec, PythonSpec};
+use api::spec::image::Reference;
 use python::Library;
 use serde::Deserialize;
 use serde_json::Value;
@@ -119,7 +120,13 @@ pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<()> {
 /// The module of `python/cohort` that does what an image does.
 pub(crate) fn module(image: &str) -> Option<&'static str> {
     let repository = image.rsplit('/').next()?.split([':', '@']).next()?;
-    TABLE.modules.get(repository).map(String::as_str)
+    let is_kept = Reference::parse(image).is_ok_and(|it| it.is_of_cluster() && it.digest.is_some());
+    TABLE.modules.get(repository).map(String::as_str).filter(|_| !is_kept)
+}
+
+/// Whether something of ours takes the place of an image.
+pub(crate) fn is_replaced(options: &ApiOptions, image: &str) -> bool {
+    find(image).is_some() || module(image).is_some() || schema(options, image).is_some()
 }
 
 /// The algorithm in `python/cohort/algorithms` that an image can stand for.

@@ -12,6 +12,7 @@ pub mod catalogue;
 mod channels;
 mod codebuild;
 mod context;
+mod ecr;
 mod error;
 mod fingerprint;
 mod front;

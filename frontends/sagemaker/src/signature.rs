@@ -25,7 +25,7 @@ const SKEW_MINUTES: i64 = 15;
 /// Who has signed a request, and for which service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Scope<'a> {
-    access_key: &'a str,
+    pub(crate) access_key: &'a str,
     date: &'a str,
     pub(crate) region: &'a str,
     /// Such as `sagemaker` or `s3`.

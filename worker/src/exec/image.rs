@@ -1,17 +1,20 @@
 //! The files of container images. Each host unpacks an image once.
 //!
-//! podman or docker get an image by its name. An image can also be a file: what `podman save` and `docker save` write,
+//! A name means an image that the project keeps, or else one that podman or docker have on this host, or else one of a
+//! registry. An image can also be a file: what `podman save` and `docker save` write,
 //! or an OCI image layout. Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image
 //! specification v1.2.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::io::ErrorKind::{InvalidData, NotFound};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
+use api::spec::image::{Descriptor, Manifest, Platform, Reference, check_digest};
 use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,11 +22,13 @@ use sha2::{Digest, Sha256};
 use tar::{Archive, EntryType};
 
 use super::cache::HostCache;
+use super::registry::{OwnRegistry, Registry, digest_of};
 use super::subprocess::run;
 use super::{ExecError, file_error};
 
 /// Programs with the same commands for images.
 const TOOLS: [&str; 2] = ["podman", "docker"];
+const NOT_KEPT: &str = "its project keeps no such image (`cluster get image` lists them)";
 /// Largest description of an image.
 const JSON_BYTES_MAX: u64 = 16 << 20;
 /// Greatest depth of nested indexes.
@@ -44,6 +49,15 @@ pub(crate) struct Image {
     pub(crate) name: String,
     /// Asks its registry for a newer one.
     pub(crate) is_fresh: bool,
+    /// That of its manifest, if its project keeps it.
+    #[serde(default)]
+    pub(crate) digest: Option<String>,
+    /// Absent outside of a cluster.
+    #[serde(default)]
+    pub(crate) registry: Option<OwnRegistry>,
+    /// The model that it serves, if any. Replicas can change their model, and then look the name up again.
+    #[serde(default)]
+    pub(crate) model_key: String,
 }
 
 /// An image on this host.
@@ -91,16 +105,16 @@ impl Image {
             problem(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
         };
         let unpack = |path: &Path, folder: &Path| {
-            Blobs::open(path).and_then(|blobs| blobs.unpack(&self.name, folder)).map_err(failed)
+            Blobs::open(path)
+                .and_then(|it| it.unpack(&it.find()?, &self.name, folder))
+                .map_err(failed)
         };
         let always = |_: &Path| true;
-        let folder = if self.name.starts_with(['.', '/']) {
-            let path = Path::new(&self.name);
-            let config = Blobs::open(path).and_then(|blobs| blobs.find()).map_err(failed)?.config;
-            let id = api::hex(Sha256::digest(&config));
-            self.cache.hold(&id, always, |folder| unpack(path, folder))?
-        } else {
-            let (tool, id) = self.fetch().map_err(problem)?;
+        let hold = |blobs: Blobs, found: Found| {
+            let unpack = |folder: &Path| blobs.unpack(&found, &self.name, folder).map_err(failed);
+            self.cache.hold(&api::hex(Sha256::digest(&found.config)), always, unpack)
+        };
+        let of_tool = |(tool, id): (&str, String)| {
             self.cache.hold(&id, always, |folder| {
                 fs::create_dir_all(folder).map_err(file_error(folder))?;
                 let archive = folder.join("image.tar");
@@ -109,35 +123,89 @@ impl Image {
                 let unpacked = run(save).map_err(problem).and_then(|()| unpack(&archive, folder));
                 let _ = fs::remove_file(&archive);
                 unpacked
-            })?
+            })
+        };
+        let folder = if self.name.starts_with(['.', '/']) {
+            let blobs = Blobs::open(Path::new(&self.name)).map_err(failed)?;
+            let found = blobs.find().map_err(failed)?;
+            hold(blobs, found)?
+        } else if let Some(here) = self.digest.is_none().then(|| in_tool(&self.name)).flatten() {
+            of_tool(if self.is_fresh { self.pull_with_tool().map_err(problem)? } else { here })?
+        } else {
+            match self.find_in_registry() {
+                Ok((registry, found)) => hold(Blobs::Registry(registry), found)?,
+                // They may know a mirror, or a program that has the password.
+                Err(error)
+                    if self.digest.is_none()
+                        && ![NotFound, InvalidData].contains(&error.kind()) =>
+                {
+                    of_tool(self.pull_with_tool().map_err(|_| failed(error))?)?
+                }
+                Err(error) => return Err(failed(error)),
+            }
         };
         let path = folder.join(CONFIG);
         let text = fs::read(&path).map_err(file_error(&path))?;
         let description: Description = json(&text).map_err(failed)?;
-        let (config, hash) = (description.config.unwrap_or_default(), Sha256::digest(&text));
-        Ok(Unpacked { files: folder.join(FILES), config, id: format!("sha256:{}", api::hex(hash)) })
+        let config = description.config.unwrap_or_default();
+        Ok(Unpacked { files: folder.join(FILES), config, id: digest_of(&text) })
     }
 
-    /// The tool that has the image, and the image's id. Gets the image from its registry if necessary.
-    fn fetch(&self) -> Result<(&'static str, String), String> {
-        let id = |tool: &'static str, name: &str| {
-            let mut inspect = Command::new(tool);
-            inspect.args(["image", "inspect", "--format", "{{.Id}}", name]);
-            let found = inspect.output().ok().filter(|output| output.status.success())?;
-            let id = String::from_utf8_lossy(&found.stdout).trim().to_owned();
-            Some((tool, id.trim_start_matches("sha256:").to_owned()))
+    fn find_in_registry(&self) -> io::Result<(Registry, Found)> {
+        let refused = |why: String| io::Error::new(NotFound, why);
+        let (name, cache) = (Reference::parse(&self.name).map_err(refused)?, &self.cache.0);
+        let own = self.registry.as_ref().map(|own| Registry::own(own, &name, cache)).transpose()?;
+        let may_ask =
+            || if self.digest.is_some() { Ok(()) } else { self.check_outside().map_err(refused) };
+        let (registry, digest) = match (&self.digest, own) {
+            (Some(digest), Some(own)) => (own, digest.clone()),
+            (pinned, _) if pinned.is_some() || name.host.is_some() && name.is_of_cluster() => {
+                return Err(refused(NOT_KEPT.into()));
+            }
+            (_, own) => {
+                let registry = Registry::outside(&name, cache)?;
+                let found =
+                    registry.manifest(name.version(), self.is_fresh, may_ask).map_err(|error| {
+                        match name.host {
+                            None => {
+                                io::Error::new(error.kind(), format!("{NOT_KEPT}, and {error}"))
+                            }
+                            Some(_) => error,
+                        }
+                    });
+                let mut digest = digest_of(&found?);
+                if let Some(own) = own.filter(|_| name.digest.is_none()) {
+                    match own.agree(&format!("{} {}", self.name, self.model_key), &digest) {
+                        Ok(agreed) => digest = agreed,
+                        Err(error) => eprintln!(
+                            "cluster: other processes may get another image for {name}: {error}"
+                        ),
+                    }
+                }
+                (registry, digest)
+            }
         };
-        let here = TOOLS.into_iter().find_map(|tool| id(tool, &self.name));
-        if let Some(here) = here.filter(|_| !self.is_fresh) {
-            return Ok(here);
-        }
-        let mut problem = None;
-        let name = full_name(&self.name);
-        if let Some(registry) = implied_registry(&self.name) {
-            let remedy = "put a registry of yours into the name, load the image on this host, or name a file \
-                          that `podman save` or `docker save` has written";
-            api::outside::check(registry, remedy).map_err(|error| error.to_string())?;
-        }
+        let read = |digest: &str| {
+            check_digest(digest).map_err(io::Error::other)?;
+            registry.manifest(digest, false, may_ask)
+        };
+        let (config, layers) = choose(&read(&digest)?, read)?;
+        let config = registry.config(&config.digest)?;
+        Ok((registry, Found { config, layers }))
+    }
+
+    fn check_outside(&self) -> Result<(), String> {
+        let remedy = "push the image to the cluster, put a registry of yours into the name, or name a file \
+                      that `podman save` or `docker save` has written";
+        let checked =
+            implied_registry(&self.name).map(|registry| api::outside::check(registry, remedy));
+        checked.unwrap_or(Ok(())).map_err(|error| error.to_string())
+    }
+
+    /// The tool that has got the image from its registry, and the image's id.
+    fn pull_with_tool(&self) -> Result<(&'static str, String), String> {
+        self.check_outside()?;
+        let (name, mut problem) = (full_name(&self.name), None);
         for tool in TOOLS {
             if Command::new(tool).arg("--version").output().is_err() {
                 continue;
@@ -147,18 +215,27 @@ impl Image {
             pull.args(["pull", &name]);
             match run(pull) {
                 Ok(()) => {
-                    return id(tool, &name)
+                    return id_in(tool, &name)
                         .ok_or(format!("`{tool} pull` succeeded, but the image was not found"));
                 }
                 Err(last) => drop(problem.get_or_insert(last)),
             }
         }
-        Err(problem.unwrap_or_else(|| {
-            "install podman or docker on this host, or name a file that `podman save` or `docker save` has \
-             written"
-                .to_owned()
-        }))
+        Err(problem.unwrap_or_default())
     }
+}
+
+/// The tool that has an image on this host, and the image's id.
+fn in_tool(name: &str) -> Option<(&'static str, String)> {
+    TOOLS.into_iter().find_map(|tool| id_in(tool, name))
+}
+
+fn id_in(tool: &'static str, name: &str) -> Option<(&'static str, String)> {
+    let mut inspect = Command::new(tool);
+    inspect.args(["image", "inspect", "--format", "{{.Id}}", name]);
+    let found = inspect.output().ok().filter(|output| output.status.success())?;
+    let id = String::from_utf8_lossy(&found.stdout).trim().to_owned();
+    Some((tool, id.trim_start_matches("sha256:").to_owned()))
 }
 
 /// The name with its registry. Without one it is Docker Hub, also for podman.
@@ -185,13 +262,18 @@ enum Blobs {
     Folder(PathBuf),
     /// Where each part is in a tar file, and its length.
     Archive(PathBuf, BTreeMap<PathBuf, (u64, u64)>),
+    /// The names are digests.
+    Registry(Registry),
 }
+
+/// The name of a layer, and its size or 0.
+type Layer = (PathBuf, u64);
 
 /// An image in `Blobs`.
 struct Found {
     config: Vec<u8>,
-    /// The names of its layers, the lowest first.
-    layers: Vec<PathBuf>,
+    /// The lowest first.
+    layers: Vec<Layer>,
 }
 
 /// What `docker save` calls the manifest.
@@ -202,32 +284,31 @@ struct DockerManifest {
     layers: Vec<PathBuf>,
 }
 
-/// An OCI index or manifest.
-#[derive(Deserialize)]
-struct Manifest {
-    /// Of an index: manifests for different platforms.
-    #[serde(default)]
-    manifests: Vec<Blob>,
-    config: Option<Blob>,
-    #[serde(default)]
-    layers: Vec<Blob>,
-}
-
-#[derive(Deserialize)]
-struct Blob {
-    digest: String,
-    platform: Option<Platform>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    architecture: String,
-}
-
-impl Blob {
-    fn path(&self) -> PathBuf {
-        Path::new("blobs").join(self.digest.replace(':', "/"))
+/// The description and the layers of the image for this host, in a manifest or an index. `read` gets a manifest by its digest.
+fn choose(
+    first: &[u8],
+    read: impl Fn(&str) -> io::Result<Vec<u8>>,
+) -> io::Result<(Descriptor, Vec<Layer>)> {
+    let mut manifest: Manifest = json(first)?;
+    for _ in 0..INDEXES_MAX {
+        if let Some(config) = manifest.config {
+            let layers = manifest.layers.into_iter().flatten();
+            return Ok((config, layers.map(|it| (it.digest.into(), it.size)).collect()));
+        }
+        let is_ours =
+            |it: &Platform| it.architecture == architecture() && ["", "linux"].contains(&&*it.os);
+        let Some(child) = manifest.children().find(|it| it.platform.as_ref().is_none_or(is_ours))
+        else {
+            break;
+        };
+        manifest = json(&read(&child.digest)?)?;
     }
+    Err(io::Error::other(format!("it contains no image for Linux on {}", architecture())))
+}
+
+/// Where an OCI image layout has a blob.
+fn path_of(digest: &str) -> PathBuf {
+    Path::new("blobs").join(digest.replace(':', "/"))
 }
 
 impl Blobs {
@@ -253,10 +334,13 @@ impl Blobs {
         Ok(Self::Archive(path.to_owned(), parts))
     }
 
-    fn part(&self, name: &Path) -> io::Result<Box<dyn Read>> {
+    fn part(&self, name: &Path, bytes: u64) -> io::Result<Box<dyn Read>> {
         let missing =
             || io::Error::other(format!("not a container image: `{}` is missing", name.display()));
         match self {
+            Self::Registry(registry) => {
+                Ok(Box::new(registry.layer(&name.to_string_lossy(), bytes)?))
+            }
             Self::Folder(folder) => match File::open(folder.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
                 opened => Ok(Box::new(opened?)),
@@ -272,7 +356,7 @@ impl Blobs {
 
     fn read(&self, name: &Path) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        self.part(name)?.take(JSON_BYTES_MAX).read_to_end(&mut text)?;
+        self.part(name, 0)?.take(JSON_BYTES_MAX).read_to_end(&mut text)?;
         Ok(text)
     }
 
@@ -281,7 +365,8 @@ impl Blobs {
             let mut images: Vec<DockerManifest> = json(&manifest)?;
             return match (images.pop(), images.len()) {
                 (Some(image), 0) => {
-                    Ok(Found { config: self.read(&image.config)?, layers: image.layers })
+                    let layers = image.layers.into_iter().map(|name| (name, 0)).collect();
+                    Ok(Found { config: self.read(&image.config)?, layers })
                 }
                 (_, others) => Err(io::Error::other(format!(
                     "the file contains {} images; save only one",
@@ -289,23 +374,13 @@ impl Blobs {
                 ))),
             };
         }
-        let mut manifest: Manifest = json(&self.read(Path::new("index.json"))?)?;
-        for _ in 0..INDEXES_MAX {
-            if let Some(config) = &manifest.config {
-                let layers = manifest.layers.iter().map(Blob::path).collect();
-                return Ok(Found { config: self.read(&config.path())?, layers });
-            }
-            let is_ours = |blob: &&Blob| {
-                blob.platform.as_ref().is_none_or(|found| found.architecture == architecture())
-            };
-            let Some(blob) = manifest.manifests.iter().find(is_ours) else { break };
-            manifest = json(&self.read(&blob.path())?)?;
-        }
-        Err(io::Error::other(format!("it contains no image for {}", architecture())))
+        let read = |digest: &str| self.read(&path_of(digest));
+        let (config, mut layers) = choose(&self.read(Path::new("index.json"))?, read)?;
+        layers.iter_mut().for_each(|(name, _)| *name = path_of(&name.to_string_lossy()));
+        Ok(Found { config: read(&config.digest)?, layers })
     }
 
-    fn unpack(&self, name: &str, folder: &Path) -> io::Result<()> {
-        let found = self.find()?;
+    fn unpack(&self, found: &Found, name: &str, folder: &Path) -> io::Result<()> {
         let description: Description = json(&found.config)?;
         if description.architecture != architecture() {
             return Err(io::Error::other(format!(
@@ -322,11 +397,15 @@ impl Blobs {
                 format!("its description lists {described} layers, but its manifest {layers}");
             return Err(io::Error::other(text));
         }
-        for ((layer, digest), number) in
+        for (((layer, bytes), digest), number) in
             found.layers.iter().zip(description.rootfs.diff_ids).zip(1..)
         {
             eprintln!("cluster: unpacking layer {number} of {layers} of the image {name}");
-            let mut layer = Hashed { inner: decompress(self.part(layer)?)?, hash: Sha256::new() };
+            let stored = self.part(layer, *bytes).map_err(|error| match self {
+                Self::Registry(_) => io::Error::other(format!("layer {number}: {error}")),
+                _ => error,
+            });
+            let mut layer = Hashed { inner: decompress(stored?)?, hash: Sha256::new() };
             add_layer(&mut layer, &files)?;
             // The hash also covers the padding after the last file.
             io::copy(&mut layer, &mut io::sink())?;
@@ -334,7 +413,7 @@ impl Blobs {
                 return Err(io::Error::other(format!("layer {number} is damaged")));
             }
         }
-        fs::write(folder.join(CONFIG), found.config)
+        fs::write(folder.join(CONFIG), &found.config)
     }
 }
 

@@ -71,7 +71,7 @@ pub struct Run {
     #[arg(long, value_name = "FILE", group = "environment")]
     pub requirements: Option<PathBuf>,
     /// Run in a container image: its name, or a file in this folder that `podman save` or `docker save` has written.
-    /// Images run without a container runtime. To download an image by its name, a host needs podman or docker.
+    /// A name means an image that the project keeps, or else one of a registry. Hosts need no container runtime.
     #[arg(long, group = "environment")]
     pub image: Option<String>,
     /// Let the program write only to its own folders and /tmp, not to the image.

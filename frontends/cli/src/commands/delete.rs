@@ -25,7 +25,8 @@ const CHILDREN_WAIT: Duration = Duration::from_secs(60);
 /// Arguments of `cluster delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
-    /// Names or ids. For a model: NAME:VERSION, or with `--kind model` NAME for the newest version.
+    /// Names or ids. For a model: NAME:VERSION, or with `--kind model` NAME for the newest version. For an image:
+    /// NAME:TAG, NAME@DIGEST, or NAME for all of them.
     #[arg(required = true, value_name = "NAME")]
     pub(super) names: Vec<String>,
     /// What to delete. Checkpoints, logs and everything that it has started are deleted with it, but models are kept
@@ -40,6 +41,14 @@ pub async fn delete(global: &Global, args: &Delete) -> Result<()> {
     let (mut errors, mut targets, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
     // All are looked up first: after a deletion, a name can mean an older job or version.
     for name in &args.names {
+        if args.kind.as_deref() == Some("image") {
+            let deleted = super::images::delete(&client, name).await.map(|id| {
+                let document = json!({ "name": name, "id": id, "kind": "image", "deleted": true });
+                output::result(global, &document, &format!("deleted image `{name}`"));
+            });
+            errors.extend(deleted.err());
+            continue;
+        }
         match find(&client, name, args.kind.as_deref()).await {
             Ok(target) if seen.insert(target.clone()) => targets.push((name, target)),
             Ok(_) => {}

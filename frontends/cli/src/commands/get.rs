@@ -35,6 +35,12 @@ pub async fn get(global: &Global, args: &Get) -> Result<()> {
         // The secret of a whole key must not reach messages and the audit log.
         let name = name.split(|it: char| args.kind == "key" && matches!(it, '.' | '_')).next();
         let name = name.unwrap_or_default();
+        // The name of an image can have more characters than that of its record.
+        let image = match args.kind.as_str() {
+            "image" => Some(super::images::find(&client, name).await?.0.id),
+            _ => None,
+        };
+        let name = image.as_deref().unwrap_or(name);
         let found = named::find(&client, &[&args.kind], name, |_| true).await;
         let is_default = args.kind == "project" && name == api::records::DEFAULT_PROJECT;
         let found = found.map_err(|error| {

@@ -32,6 +32,7 @@ mod flow;
 mod get;
 mod help;
 mod identities;
+mod images;
 pub mod import;
 mod job_file;
 mod jobs;

@@ -24,8 +24,8 @@ use super::ranks::{self, Launcher};
 use super::{Control, LAUNCHED, Offer, Program, Serving, mlflow, shell};
 use crate::exec::{
     Added, Client, Container, ExecPlan, FOLDER_VARIABLE, HostCache, Image, Kept, Module, Mpi,
-    Network, Notebook, OPT_ML, OptMl, PythonEnvironment, Start, StoredData, StoredModel, is_mpi,
-    package_folder,
+    Network, Notebook, OPT_ML, OptMl, OwnRegistry, PythonEnvironment, Start, StoredData,
+    StoredModel, is_mpi, package_folder,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
@@ -115,6 +115,11 @@ pub(super) fn program(
         app.describe(&spec.name, &identity.user, &mut environment);
     }
     let (folder, missing) = site.folder(&spec);
+    let registry = shared.access.tunnel.as_ref().map(|tunnel| OwnRegistry {
+        url: tunnel.url.clone(),
+        key: format!("{}.{}", secrets.credential_id, secrets.credential.reveal()),
+    });
+    let model_key = model.map(|model| model.key.clone()).unwrap_or_default();
     let secrets = site.secrets(&spec, secrets, client.as_ref());
     let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
     let working =
@@ -180,19 +185,27 @@ pub(super) fn program(
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),
     };
-    let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only, .. }| Container {
-        is_read_only,
-        start,
-        image: Image { cache: site.cache("images"), name, is_fresh },
-        changes: folders.changes(task).join("image"),
-        folders: [folders.folder(&task.workload)]
-            .into_iter()
-            .chain(python.as_ref().map(PythonEnvironment::pip_cache))
-            .chain(packages.filter(|_| python.is_some()))
-            .chain(working.iter().flat_map(Working::folders))
-            .collect(),
-        environment: environment.clone(),
-    });
+    let container =
+        spec.image.map(|ImageSpec { name, is_fresh, is_read_only, digest }| Container {
+            is_read_only,
+            start,
+            image: Image {
+                cache: site.cache("images"),
+                name,
+                is_fresh,
+                digest,
+                registry,
+                model_key,
+            },
+            changes: folders.changes(task).join("image"),
+            folders: [folders.folder(&task.workload)]
+                .into_iter()
+                .chain(python.as_ref().map(PythonEnvironment::pip_cache))
+                .chain(packages.filter(|_| python.is_some()))
+                .chain(working.iter().flat_map(Working::folders))
+                .collect(),
+            environment: environment.clone(),
+        });
     let channels = spec.channels;
     let plan = ExecPlan {
         secrets,
