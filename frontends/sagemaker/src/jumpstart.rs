@@ -186,7 +186,7 @@ fn image_of(entry: &Entry) -> String {
         // As at AWS, Meta's models answer with an object, and the others with a list.
         true if entry.id.starts_with("meta-") => "djl-inference:0.33.0-lmi15.0.0",
         true => "huggingface-pytorch-tgi-inference:2.4.0-tgi3.0.1",
-        false => "huggingface-pytorch-inference:2.15.0-transformers5.27.1-cpu-py3",
+        false => "huggingface-hub:1",
     };
     format!("{REGISTRY}/{image}")
 }

@@ -10,12 +10,13 @@ use algorithms::WeightFile;
 use algorithms::import::{self, Format, Source};
 use api::Name;
 use api::config::{ClusterConfig, StoreSection};
+use api::protocol::events::ModelFact;
 use api::records::KIND_MODEL;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{Files, Model};
 use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{Store, import_weights};
+use store::{Store, Tree, import_weights, keys};
 
 use crate::args::{Global, Import, Weights};
 use crate::context::{Access, CLIENT_FILE, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder};
@@ -169,6 +170,20 @@ pub(super) async fn store(
         import_weights(&store, name, None, json.into(), &weights, &|sent| bar.inc(sent)).await;
     bar.finish_and_clear();
     Ok(Files { algorithm, fact: fact? })
+}
+
+/// Copies the files of a program to the store. Within a project, the same files get the same key.
+pub(super) async fn store_files(
+    client: &ClusterClient,
+    section: &StoreSection,
+    folder: &Path,
+) -> Result<ModelFact> {
+    let mut tree = Tree::of_folder(folder)?;
+    tree.identify(folder, "").await?;
+    let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
+    let key = keys::imported_model(&format!("{}{sha256}", client.store_prefix().await?));
+    let fact = store::import_model(&store, folder, key).await?;
+    Ok(ModelFact { sha256, ..fact })
 }
 
 /// Makes a version of the files that were copied to the store from a folder.

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 pub(super) use self::find::{
     Located, base, deployable, for_step, locate, ready, registered, to_register, version_to_delete,
 };
-pub(super) use self::folder::{is_path, stem, store_files};
+pub(super) use self::folder::{is_path, stem};
 use self::local::load;
 pub use self::local::serve;
 use crate::args::{Global, Predict};

@@ -113,7 +113,11 @@ class Forms(HuggingFace):
     def predict(self, data: Any, model: Any) -> Any:
         if not isinstance(data, Asked):
             return super().predict(data, model)
-        found = data.answer(*[self.sentences.embed(data.texts, data.prompt)] if data.texts else ())
+        rows = [self.sentences.embed(data.texts, data.prompt)] if data.texts else []
+        try:
+            found = data.answer(*rows)
+        except ValueError as error:
+            raise Refused(400, str(error)) from None
         return found if isinstance(found, Found) else Found(found)
 
     def together(self, parts: list[Any]) -> list[Any] | None:

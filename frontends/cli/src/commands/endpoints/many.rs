@@ -13,7 +13,7 @@ use client::ClusterClient;
 use coordinator_core::kinds::model;
 use serde_json::{Value, json};
 
-use crate::commands::{import, models, run, source};
+use crate::commands::{import, run, source};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 
@@ -76,7 +76,7 @@ impl Many {
         } else if access.is_here() {
             program.shell = run::active_shell();
         }
-        let fact = models::store_files(client, section, files.path()).await?;
+        let fact = import::store_files(client, section, files.path()).await?;
         let fact = ModelFact { program: Some(program.into()), many: Some(prefix), ..fact };
         let copy = (model::Files { algorithm: String::new(), fact }, files.path());
         Ok(model::id(&import::register_copy(client, section, name.clone(), copy).await?))

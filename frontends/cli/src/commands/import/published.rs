@@ -15,7 +15,6 @@ use serve::DESCRIPTOR_FILE;
 
 use super::{Conversion, SOURCE_TAG, Staging, register, staging};
 use crate::args::Global;
-use crate::commands::models::store_files;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::hub::{self, Address, Fetched, Hub, name_after, saved};
@@ -89,7 +88,7 @@ pub(in crate::commands) async fn in_cluster(
     let fact = if saved::is_for_python(&path) {
         saved::copy(&path, folder.path())?;
         let program = python::hub::program(name.clone(), python::hub::writes_text(&path));
-        let fact = store_files(client, &section, folder.path()).await?;
+        let fact = super::store_files(client, &section, folder.path()).await?;
         Files {
             algorithm: String::new(),
             fact: ModelFact { program: Some(program.into()), ..fact },

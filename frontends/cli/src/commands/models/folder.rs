@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::ExitClass;
-use api::config::StoreSection;
 use api::protocol::events::ModelFact;
 use api::spec::command::{CommandSpec, PythonSpec};
 use client::ClusterClient;
@@ -12,7 +11,7 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Files, Model};
 use serde_json::Value;
 use serve::DESCRIPTOR_FILE;
-use store::{Store, Tree, keys};
+use store::keys;
 
 use crate::args::Global;
 use crate::commands::{import, run};
@@ -173,7 +172,7 @@ pub(super) async fn import(
             }
             // The paths of this machine mean nothing on others.
             program.shell.retain(|_, _| access.is_here());
-            let fact = store_files(client, &section, folder).await?;
+            let fact = import::store_files(client, &section, folder).await?;
             let fact = ModelFact { program: Some(program.into()), ..fact };
             Files { algorithm: String::new(), fact }
         }
@@ -181,18 +180,4 @@ pub(super) async fn import(
     let version = import::register_copy(client, &section, name, (files, folder)).await?;
     eprintln!("imported `{}` as `{}`", path.display(), version.id);
     Ok(version)
-}
-
-/// Copies the files of a program to the store. Within a project, the same files get the same key.
-pub(in crate::commands) async fn store_files(
-    client: &ClusterClient,
-    section: &StoreSection,
-    folder: &Path,
-) -> Result<ModelFact> {
-    let mut tree = Tree::of_folder(folder)?;
-    tree.identify(folder, "").await?;
-    let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
-    let key = keys::imported_model(&format!("{}{sha256}", client.store_prefix().await?));
-    let fact = store::import_model(&store, folder, key).await?;
-    Ok(ModelFact { sha256, ..fact })
 }
