@@ -68,7 +68,7 @@ def copy(channel: Channel, template: dict[str, str] | None, to: Path) -> None:
 
 def settings_of(job: Job, base: str, channels: list[str]) -> dict[str, Any]:
     given = job.settings
-    own = {"lora_rank": given["lora_r"], "lora_targets": given["target_modules"]}
+    own = {"lora_rank": given["lora_r"], "lora_targets": given["target_modules"], "warmup_steps": 0}
     own |= {name: given[name] for name in ("learning_rate", "lora_alpha", "lora_dropout")}
     own["validation_fraction"] = 0 if "validation" in channels else given["validation_split_ratio"]
     if given["max_input_length"] > 0:
@@ -103,10 +103,15 @@ def run(job: Job, work: Path) -> None:
         event: dict[str, Any] = {}
         for line in process.stdout or ():
             event = json.loads(line)
-            print(event)
+            if event.get("event") == "note":
+                job.say(event["text"])
+            elif event.get("event") == "step" and event["loss"] is not None:
+                job.report(event["step"], {"train:loss": event["loss"]})
+            elif event.get("event") == "evaluation":
+                job.report(event["step"], event["metrics"])
     if process.returncode or not event.get("model"):
-        raise Refusal(event.get("reason") or "the training has failed; see above")
-    shutil.copytree(work / event["model"], job.model, dirs_exist_ok=True)
+        raise Refusal(event.get("reason") or event.get("error") or "the training has failed")
+    shutil.copytree((work / event["model"]).parent, job.model, dirs_exist_ok=True)
 
 
 def train(job: Job, work: Path) -> None:
