@@ -41,7 +41,9 @@ def alone(task: str, model: str, body: Any) -> Any:
     """The library's answer to a text, a document or a file, in JumpStart's form."""
     if task in ("text-generation", "text2text-generation"):
         is_causal = task == "text-generation"
-        kind = transformers.AutoModelForCausalLM if is_causal else transformers.AutoModelForSeq2SeqLM
+        kind = (
+            transformers.AutoModelForCausalLM if is_causal else transformers.AutoModelForSeq2SeqLM
+        )
         return [{"generated_text": generated(model, kind, body["inputs"], **body["parameters"])}]
     if task == "summarization":
         return {"summary_text": generated(model, transformers.AutoModelForSeq2SeqLM, body)}
@@ -109,7 +111,9 @@ def check(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -> bool
     elif kind != "application/x-text":
         body = json.loads(body)
     url = ask("deploy", deployed, "--name", "entry")["url"]
-    with urllib.request.urlopen(urllib.request.Request(url, sent, {"Content-Type": kind})) as answer:
+    with urllib.request.urlopen(
+        urllib.request.Request(url, sent, {"Content-Type": kind})
+    ) as answer:
         found = json.load(answer)
     ask("delete", "endpoint", "entry")
     if task == "object-detection":

@@ -242,6 +242,91 @@ fn with_roles_a_token_of_the_hub_is_a_secret_of_its_project() {
     assert_nowhere(&dir, TOKEN);
 }
 
+const CATALOGUE: &str = r#"entry = [
+    { id = "our-llm-tiny", model = "org/Tiny", task = "text-generation", licence = "ours", fine_tune = true },
+    { id = "our-llm-closed", model = "gated/tiny", task = "text-generation", licence = "ours", gated = true },
+]"#;
+
+/// The hub of these entries, a cluster that has them, and its folder. With a faulty file, it does not start.
+fn with_catalogue(folder: &Path) -> (Hub, Running, PathBuf) {
+    let files = trained(folder).1;
+    let models = ["org/Tiny", "gated/tiny"].map(|name| (name.to_owned(), files.clone()));
+    let (hub, dir) = (Hub::start(folder, models.into()), folder.join("cluster"));
+    let (entries, config) = (folder.join("entries.toml"), folder.join("cluster.toml"));
+    std::fs::write(&config, format!("cluster.catalogue = {entries:?}")).expect("written");
+    let words = [
+        "--json",
+        "up",
+        "--port",
+        "0",
+        "--slots",
+        "4",
+        "--config",
+        config.to_str().expect("UTF-8"),
+    ];
+    for (right, wrong, expected) in [
+        ("text-generation", "text-generaton", "did you mean `text-generation`"),
+        ("org/Tiny", "../Tiny", "expected ORG/NAME"),
+        ("our-llm-closed", "our-llm-tiny", "an earlier entry has this id"),
+        ("licence", "license", "entries.toml:2"),
+    ] {
+        std::fs::write(&entries, CATALOGUE.replacen(right, wrong, 1)).expect("written");
+        let refused = run(&mut command(&dir, &words[1..])).expect_code(2).stderr;
+        assert!(refused.contains(expected) && refused.lines().count() == 1, "{refused}");
+    }
+    std::fs::write(&entries, CATALOGUE).expect("written");
+    let mut up = Running::start(&mut hub.around(command(&dir, &words)));
+    up.wait_for("up", |event| event["event"] == "up");
+    (hub, up, dir)
+}
+
+#[test]
+fn an_added_entry_of_the_catalogue_is_listed_deployed_and_fine_tuned() {
+    let folder = &*scratch();
+    let (hub, _up, dir) = with_catalogue(folder);
+    let line = |words: &str| {
+        run(hub.around(command(&dir, &Vec::from_iter(words.split(' ')))).current_dir(folder))
+    };
+    let found = line("--json catalogue --task text-generation --search OURS").expect_code(0);
+    assert_eq!(found.stdout.lines().count(), 2, "{found:?}");
+    assert_eq!(found.last_json()["example"]["content_type"], "application/json");
+    for (id, expected) in [
+        ("our-llm-closed", "is gated: accept its terms"),
+        ("our-llm-tini", "did you mean `our-llm-tiny`"),
+        ("huggingface-tc-bert-base-cased", "fine-tune it first"),
+    ] {
+        let refused = line(&format!("deploy catalogue://{id}"));
+        assert!(refused.code != 0 && refused.stderr.contains(expected), "{refused:?}");
+    }
+    line("deploy catalogue://our-llm-tiny").expect_code(0);
+    line("predict tiny --text fn --max-tokens 2").expect_code(0);
+    let job = line("catalogue our-llm-tiny --job").expect_code(0).stdout;
+    std::fs::write(folder.join("tune.toml"), job).expect("written");
+    let rows = "{\"prompt\": \"a\", \"completion\": \"b\"}\n".repeat(40);
+    std::fs::write(folder.join("train.jsonl"), rows).expect("written");
+    line("submit tune.toml --follow").expect_code(0);
+}
+
+#[test]
+fn the_sdk_finds_serves_and_fine_tunes_entries_of_the_catalogue_with_roles() {
+    let Some(python) = python("COHORT_TEST_SAGEMAKER") else { return };
+    let folder = &*scratch();
+    let (_hub, _up, dir) = with_catalogue(folder);
+    let line =
+        |words: &str| crate::common::ask(&dir, &Vec::from_iter(words.split(' '))).expect_code(0);
+    for words in ["project add vision", "user add ada --administrator", "roles on"] {
+        line(words);
+    }
+    line("user add ann --role vision=member");
+    let key = line("key create --user ann").stdout;
+    let variables = run(command(&dir, &["--json", "env"]).env("COHORT_KEY", key.trim()));
+    let variables: BTreeMap<String, String> =
+        serde_json::from_value(variables.expect_code(0).last_json()).expect("texts");
+    let script = repository("tests/cluster/sagemaker/jumpstart.py");
+    run(Command::new(python).args(["-c", crate::sagemaker::IMPATIENT]).arg(script).envs(variables))
+        .expect_code(0);
+}
+
 #[test]
 fn an_import_waits_as_long_as_the_hub_asks_or_says_how_long_that_is() {
     let folder = &*scratch();

@@ -132,7 +132,7 @@ pub fn python(variable: &str) -> Option<PathBuf> {
 }
 
 /// Runs a script. The clients wait for up to a minute before they ask for the state of something.
-const IMPATIENT: &str = "
+pub const IMPATIENT: &str = "
 import runpy, sys, time
 sleep, time.sleep, sys.argv = time.sleep, lambda seconds: sleep(min(seconds, 0.5)), sys.argv[1:]
 sys.dont_write_bytecode = True

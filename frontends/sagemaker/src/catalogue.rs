@@ -92,6 +92,11 @@ pub fn untrained(model: &str) -> String {
     format!("`{model}` knows no classes yet, so its answers would be random: fine-tune it first")
 }
 
+/// An id without its framework and task, as a name for a job or an endpoint.
+pub fn short_name(id: &str) -> String {
+    id.splitn(3, '-').last().unwrap_or_default().to_lowercase()
+}
+
 impl Entry {
     fn mistake(&self) -> Option<String> {
         let Self { id, model, task, .. } = self;
@@ -123,24 +128,19 @@ impl Entry {
         all.into_iter().filter_map(|(holds, mark)| holds.then_some(mark)).collect()
     }
 
-    /// The name of its job and its endpoint in the commands that are shown.
-    pub fn short_name(&self) -> String {
-        self.id.splitn(3, '-').last().unwrap_or_default().to_lowercase()
-    }
-
     /// The commands that deploy it and send its example, as words. `URL` is what the first one prints.
     pub fn commands(&self) -> [Vec<String>; 2] {
-        let (name, Example { content_type, body }) = (self.short_name(), &self.example);
+        let (name, Example { content_type, body }) = (short_name(&self.id), &self.example);
         let model = if self.deploy { format!("{SCHEME}{}", self.id) } else { format!("my-{name}") };
         let content_type = format!("Content-Type: {content_type}");
-        let deploy = ["cluster", "deploy", &model, "--name", &name];
+        let deploy = ["cluster", "deploy", &model];
         let send = ["curl", "-H", &content_type, "--data-binary", body, "URL"];
         [deploy.map(str::to_owned).into(), send.map(str::to_owned).into()]
     }
 
     /// A job file that fine-tunes it, if that is possible.
     pub fn job(&self) -> Option<String> {
-        let (name, model) = (self.short_name(), &self.model);
+        let (name, model) = (short_name(&self.id), &self.model);
         let (data, uri) = match self.task.as_str() {
             _ if !self.fine_tune => return None,
             GENERATION => {

@@ -40,6 +40,7 @@ const UNTRAINED: &str = "untrained";
 /// Programs ask for the major version that AWS had, such as `1.*`. All are the same here.
 const VERSIONS: [&str; 4] = ["1.0.0", "2.0.0", "3.0.0", "4.0.0"];
 const REGISTRY: &str = "763104351884.dkr.ecr.us-east-1.amazonaws.com";
+const TGI: &str = "huggingface-pytorch-tgi-inference:1";
 
 /// What a specification is made from.
 enum Listed<'a> {
@@ -181,14 +182,14 @@ fn defaults_of_lora() -> Vec<(String, String)> {
     schema["hyperparameters"].as_object().into_iter().flatten().filter_map(default).collect()
 }
 
+/// As at AWS, the id decides about the form of a language model's answers.
 fn image_of(entry: &Entry) -> String {
-    let image = match entry.task.ends_with("-generation") {
-        // As at AWS, Meta's models answer with an object, and the others with a list.
-        true if entry.id.starts_with("meta-") => "djl-inference:0.33.0-lmi15.0.0",
-        true => "huggingface-pytorch-tgi-inference:2.4.0-tgi3.0.1",
-        false => "huggingface-hub:1",
-    };
-    format!("{REGISTRY}/{image}")
+    let has_older_forms = entry.id.starts_with("huggingface-text");
+    match entry.task.ends_with("-generation") && !has_older_forms {
+        true if entry.id.starts_with("meta-") => format!("{REGISTRY}/djl-inference:1"),
+        true => format!("{REGISTRY}/{TGI}"),
+        false => format!("{REGISTRY}/{}:1", python::hub::IMAGE),
+    }
 }
 
 fn model_key(task: &str, model: &str) -> String {
@@ -225,6 +226,11 @@ pub(crate) fn archive(uri: &str) -> io::Result<Vec<u8>> {
 /// A container with the variables that name its model, if its unpacked `data` are those of an entry. Its own variables win.
 pub(crate) fn completed(container: &Value, data: &Path) -> Result<Value> {
     let (mut container, marker) = (container.clone(), data.join(MARKER));
+    // Only the built-in engine reads the result of `LORA`.
+    let is_of_hub = container["Image"] == format!("{REGISTRY}/{}:1", python::hub::IMAGE);
+    if is_of_hub && data.join(store::keys::MODEL_DESCRIPTOR).exists() {
+        container["Image"] = format!("{REGISTRY}/{TGI}").into();
+    }
     if !marker.symlink_metadata().is_ok_and(|it| it.is_file() && it.len() < 1024) {
         return Ok(container);
     }

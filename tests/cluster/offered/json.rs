@@ -150,6 +150,8 @@ impl Fields<'_> {
 
     fn without_a_cluster(&mut self) {
         self.run("algorithms", "");
+        self.run("catalogue", "");
+        self.run("catalogue", "huggingface-textgeneration-gpt2 --job");
         self.run("example", "");
         self.run("example", "digits --output example");
         self.run("completions", "bash");

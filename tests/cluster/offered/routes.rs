@@ -20,7 +20,8 @@ const SERVE: [&str; 8] = [
     "GET /v1/models",
     "GET /v1/models/ID",
 ];
-const COORDINATOR: [&str; 13] = [
+const COORDINATOR: [&str; 14] = [
+    "GET /catalogue.json",
     "GET /open/NAME",
     "GET /ping",
     "GET /metrics",

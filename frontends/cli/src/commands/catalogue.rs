@@ -5,11 +5,12 @@ use std::time::Duration;
 use api::ExitClass;
 use api::document::unknown;
 use reqwest::{Method, StatusCode};
-use sagemaker::catalogue::{Catalogue, Entry, PATH};
+use sagemaker::catalogue::{Catalogue, Entry, PATH, SCHEME, untrained};
 
 use crate::args::{self, Global};
 use crate::context::{Access, load_config};
 use crate::error::{CliError, Result};
+use crate::hub::Address;
 use crate::{http, output};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,8 +52,23 @@ async fn find(global: &Global) -> Result<Catalogue> {
 }
 
 /// The entry with an id.
-pub(super) async fn entry(global: &Global, id: &str) -> Result<Entry> {
+async fn entry(global: &Global, id: &str) -> Result<Entry> {
     find(global).await?.entry(id).cloned().map_err(|text| CliError::new(ExitClass::NotFound, text))
+}
+
+/// The model that `catalogue://ID` means, and its task unless it writes text. `None`: it is another text.
+pub(super) async fn model(
+    global: &Global,
+    text: &str,
+) -> Result<Option<(Address, Option<String>)>> {
+    let Some(id) = text.strip_prefix(SCHEME) else { return Ok(None) };
+    let Entry { id, model, task, deploy, .. } = entry(global, id).await?;
+    if !deploy {
+        let hint = format!("`cluster catalogue {id}` says how");
+        return Err(CliError::usage(untrained(&model)).with_hint(hint));
+    }
+    let task = Some(task).filter(|task| !task.ends_with("-generation"));
+    Ok(Address::parse(&format!("hf://{model}"))?.map(|address| (address, task)))
 }
 
 /// Lists entries, or describes one.

@@ -23,6 +23,7 @@ use coordinator_core::kinds::endpoint::{
     Count, Edit, Endpoint, EndpointRecord, GIVEN_UP, Usage, Variant, percent,
 };
 use coordinator_core::kinds::model::{self, Model};
+use sagemaker::catalogue::{SCHEME, short_name};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -43,7 +44,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(2);
 /// Arguments of `cluster deploy`, and the keys of `[deploy]`.
 #[derive(Debug, Args)]
 pub struct Deploy {
-    /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
+    /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; `hf://ORG/NAME`; or `catalogue://ID`.
     pub model: String,
     /// Name of the endpoint [default: the model's].
     #[arg(long)]
@@ -106,6 +107,9 @@ fn name(args: &Deploy) -> Result<Name> {
             "the name of the endpoint cannot be taken from the model `{}`: give a `name`",
             args.model
         ))),
+        None if args.model.starts_with(SCHEME) => {
+            hub::name_after(&short_name(&args.model[SCHEME.len()..]))
+        }
         None => match hub::Address::parse(&args.model)? {
             Some(address) => hub::name_after(address.stem()),
             None => Ok(model::name_in(&args.model)?),

@@ -6,7 +6,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use coordinator_core::kinds::model::Model;
 use maud::html;
-use requests::catalogue::{Entry, untrained};
+use requests::catalogue::{Entry, short_name, untrained};
 use requests::jumpstart;
 
 use crate::page::{Page, Problem, Result, quoted};
@@ -51,7 +51,7 @@ pub(crate) async fn list(visit: Visit) -> Page {
 
 fn page(visit: &Visit, entry: &Entry, form: &Fields, mistake: Option<&str>) -> Page {
     let line = |words: Vec<String>| Vec::from_iter(words.iter().map(|it| quoted(it))).join(" ");
-    let ([deploy, send], name) = (entry.commands().map(line), entry.short_name());
+    let ([deploy, send], name) = (entry.commands().map(line), short_name(&entry.id));
     let yes = |holds| html! { (if holds { "yes" } else { "no" }) };
     let link = html! { a href={ "https://huggingface.co/" (entry.model) } rel="noreferrer" { (entry.model) } };
     let facts = [

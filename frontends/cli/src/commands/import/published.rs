@@ -7,9 +7,10 @@ use api::ExitClass;
 use api::protocol::events::ModelFact;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{Desired, KIND_MODEL};
+use api::spec::command::CommandSpec;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::model::{Files, Model};
+use coordinator_core::kinds::model::{self, Files, Model};
 use sagemaker::{TextModel, TextSource};
 use serve::DESCRIPTOR_FILE;
 
@@ -21,6 +22,7 @@ use crate::hub::{self, Address, Fetched, Hub, name_after, saved};
 
 /// Raise it when a conversion gives other files, so that those of earlier releases are made again.
 const CONVERTER: u32 = 1;
+const TASK: &str = "HF_TASK";
 
 /// The folder with the converted model on this machine, and the address of its commit. The folder never
 /// changes, so a job that is resumed finds the same weights. `takes_any`: a model that Python serves stays as it is.
@@ -60,11 +62,19 @@ pub(in crate::commands) async fn on_this_machine(
     Ok((folder, exact))
 }
 
-/// The version in the cluster that has this commit. It is imported if there is none.
+/// The program that serves a model for a task, whatever its files suggest.
+pub(in crate::commands) fn for_task(name: api::Name, task: String) -> CommandSpec {
+    let mut program = python::hub::program(name, false);
+    program.environment.insert(TASK.into(), task);
+    program
+}
+
+/// The version in the cluster that has this commit, for this task if one is given. It is imported if there is none.
 pub(in crate::commands) async fn in_cluster(
     global: &Global,
     client: &ClusterClient,
     address: Address,
+    task: Option<String>,
 ) -> Result<RecordOf<Model>> {
     let hub = Hub::of_user()?;
     let pinned = hub.pin(address).await?;
@@ -79,7 +89,8 @@ pub(in crate::commands) async fn in_cluster(
     // Other versions may have inherited the tag.
     let is_import = |it: &RecordOf<Model>| it.spec.job.is_none() && it.spec.from.is_none();
     let mut known = known.into_iter().map(|it| it.record).filter(is_import);
-    if let Some(known) = known.find(|it| it.desired != Desired::Deleted) {
+    let task_of = |it: &RecordOf<Model>| model::flat(it).fact.program?.environment.remove(TASK);
+    if let Some(known) = known.find(|it| it.desired != Desired::Deleted && task_of(it) == task) {
         return Ok(known);
     }
     let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned, true).await?.path);
@@ -87,7 +98,13 @@ pub(in crate::commands) async fn in_cluster(
     let folder = staging(global, &access)?;
     let fact = if saved::is_for_python(&path) {
         saved::copy(&path, folder.path())?;
-        let program = python::hub::program(name.clone(), python::hub::writes_text(&path));
+        let mut program = python::hub::program(name.clone(), python::hub::writes_text(&path));
+        if let Some(task) = task {
+            // The same files would be the same version.
+            std::fs::write(folder.path().join("task.txt"), &task)
+                .or_internal("cannot write the task")?;
+            program = for_task(name.clone(), task);
+        }
         let fact = super::store_files(client, &section, folder.path()).await?;
         Files {
             algorithm: String::new(),

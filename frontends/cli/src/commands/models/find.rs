@@ -25,7 +25,7 @@ use store::{Store, Tree};
 use super::folder::{self, is_path, refuse_foreign};
 use crate::args::Global;
 use crate::commands::import::published;
-use crate::commands::named;
+use crate::commands::{catalogue, named};
 use crate::context::{Access, connect};
 use crate::error::{CliError, Context, Result};
 use crate::hub::Address;
@@ -114,9 +114,12 @@ pub(in crate::commands) async fn ready(
     text: &str,
     runs: bool,
 ) -> Result<ModelRecord> {
+    if let Some((address, task)) = catalogue::model(global, text).await? {
+        return Ok(model::flat(&published::in_cluster(global, client, address, task).await?));
+    }
     let version = match find(client, text).await? {
         Found::Published(address) => {
-            return Ok(model::flat(&published::in_cluster(global, client, address).await?));
+            return Ok(model::flat(&published::in_cluster(global, client, address, None).await?));
         }
         Found::Folder(path) => folder::import(global, client, &path).await?,
         Found::InCluster(Named::Logged(logged)) if !runs => {
@@ -294,6 +297,14 @@ impl Located {
 
 /// The model that a user means on this machine. The cluster may be stopped, and a folder needs none.
 pub(in crate::commands) async fn locate(global: &Global, text: &str) -> Result<Located> {
+    if let Some((address, task)) = catalogue::model(global, text).await? {
+        let mut found =
+            Located::of_folder(text, published::on_this_machine(address, true).await?.0)?;
+        if let Some((program, task)) = found.fact.program.as_mut().zip(task) {
+            **program = published::for_task(program.name.clone(), task);
+        }
+        return Ok(found);
+    }
     let found = match is_path(text, Path::new(text)) {
         true => refuse_foreign(Path::new(text)).map(|()| Some(Found::Folder(text.into())))?,
         false => outside(text)?,
