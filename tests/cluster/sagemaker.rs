@@ -365,6 +365,11 @@ fn lda_ntm_and_ip_insights_learn_and_answer() {
 }
 
 #[test]
+fn pairs_sequences_and_masks_are_learned_with_the_sdk() {
+    check_with("COHORT_TEST_SAGEMAKER", "networks");
+}
+
+#[test]
 fn object_detection_learns_classes_and_boxes() {
     check("detection");
 }

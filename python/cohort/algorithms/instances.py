@@ -12,8 +12,11 @@ from . import recordio
 from .recordio import RECORDIO, Record, Tensor
 
 
-def features(body: bytes, kind: str) -> list[dict[str, Any]]:
-    """For each instance of JSON or JSON Lines, its `values`, and any `keys` and `shape`."""
+def rows(body: bytes, content_type: str) -> list[Any]:
+    """The instances of JSON or JSON Lines."""
+    kind = formats.media_type(content_type) or JSON
+    if kind not in (JSON, JSON_LINES):
+        raise Refused(415, f"found the content type {kind}, expected {JSON} or {JSON_LINES}")
     try:
         if kind == JSON_LINES:
             rows = [json.loads(line) for line in body.splitlines() if line.strip()]
@@ -23,9 +26,14 @@ def features(body: bytes, kind: str) -> list[dict[str, Any]]:
     except (ValueError, RecursionError) as error:
         raise Refused(400, f"the body is no {kind}: {error}") from None
     if not rows or not isinstance(rows, list):
-        raise Refused(400, 'the request has no rows, expected {"instances": [{"features": [...]}]}')
+        raise Refused(400, 'the request has no rows, expected {"instances": [...]}')
+    return rows
+
+
+def features(body: bytes, kind: str) -> list[dict[str, Any]]:
+    """For each instance of JSON or JSON Lines, its `values`, and any `keys` and `shape`."""
     found = []
-    for number, row in enumerate(rows, 1):
+    for number, row in enumerate(rows(body, kind), 1):
         for key in ("data", "features"):
             row = row.get(key, row) if isinstance(row, dict) else row
         found.append(row if isinstance(row, dict) else {"values": row})
@@ -47,6 +55,10 @@ def answer(fields: Mapping[str, Any], accept: str) -> Answer:
             for row in named
         )
         return b"".join(recordio.write(Record({}, it)) for it in labels), RECORDIO
+    return write(named, kind)
+
+
+def write(named: list[Any], kind: str) -> Answer:
     if kind == JSON_LINES:
         return "".join(formats.write_json(row) + "\n" for row in named), JSON_LINES
     return formats.write_json({"predictions": named}), JSON

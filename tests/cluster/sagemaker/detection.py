@@ -2,28 +2,12 @@
 
 import os
 import random
-import struct
 import sys
-import zlib
 from pathlib import Path
 
-from support import cluster, same
+from support import SIDE, SQUARE, cluster, same, square
 
-SIDE, SQUARE = 64, 24
 COLOURS = {"blue": b"\x10\x10\xf0", "red": b"\xf0\x10\x10"}
-
-
-def picture(colour, left, top):
-    def chunk(kind, data):
-        return (
-            struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
-        )
-
-    empty = b"\0" + b"\x80" * 3 * SIDE
-    full = empty[: 1 + 3 * left] + COLOURS[colour] * SQUARE + empty[1 + 3 * (left + SQUARE) :]
-    rows = b"".join(full if top <= row < top + SQUARE else empty for row in range(SIDE))
-    head = chunk(b"IHDR", struct.pack(">IIBBBBB", SIDE, SIDE, 8, 2, 0, 0, 0))
-    return b"\x89PNG\r\n\x1a\n" + head + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
 
 
 os.chdir(Path(sys.argv[-1]).parent)
@@ -33,7 +17,7 @@ for folder, count in (Path("train"), 48), (Path("validation"), 12):
     for number in range(count):
         colour = list(COLOURS)[number % 2]
         left, top = (random.randrange(SIDE - SQUARE) for _ in range(2))
-        (folder / f"{number}.png").write_bytes(picture(colour, left, top))
+        (folder / f"{number}.png").write_bytes(square(COLOURS[colour], b"\x80" * 3, left, top))
         corners = {"xmin": left, "ymin": top, "xmax": left + SQUARE, "ymax": top + SQUARE}
         box = "".join(f"<{name}>{value}</{name}>" for name, value in corners.items())
         note = f"<object><name>{colour}</name><bndbox>{box}</bndbox></object>"
@@ -55,7 +39,7 @@ assert ended["metrics"]["validation:mAP"] > 0.7, ended
 
 cluster("deploy", "squares")
 for number, (colour, left, top) in enumerate([("blue", 8, 30), ("red", 33, 5)]):
-    Path("ask.png").write_bytes(picture(colour, left, top))
+    Path("ask.png").write_bytes(square(COLOURS[colour], b"\x80" * 3, left, top))
     best = cluster("predict", "squares", "--input", "ask.png")[-1]["prediction"][0]
     same(best[0], number)
     for found, expected in zip(best[2:], [left, top, left + SQUARE, top + SQUARE], strict=True):

@@ -5,9 +5,11 @@ import io
 import json
 import os
 import platform
+import struct
 import subprocess
 import sys
 import tarfile
+import zlib
 from typing import Any
 
 import boto3
@@ -16,6 +18,7 @@ from botocore.exceptions import ClientError, WaiterError
 s3, sagemaker = boto3.client("s3"), boto3.client("sagemaker")
 s3.create_bucket(Bucket="mine")
 ROLE = "arn:aws:iam::000000000000:role/cohort"
+SIDE, SQUARE = 64, 24
 SKLEARN = "x/sagemaker-scikit-learn:1.2-1-cpu-py3"
 
 
@@ -62,6 +65,21 @@ def write_image(path, files, **config):
     parts = {name: json.dumps(part).encode() for name, part in parts.items()}
     path.write_bytes(pack({**parts, "layer": layer}))
     return str(path)
+
+
+def square(colour, ground, left, top):
+    """A PNG file."""
+
+    def chunk(kind, data):
+        return (
+            struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
+        )
+
+    empty = b"\0" + ground * SIDE
+    full = empty[: 1 + 3 * left] + colour * SQUARE + empty[1 + 3 * (left + SQUARE) :]
+    rows = b"".join(full if top <= row < top + SQUARE else empty for row in range(SIDE))
+    head = chunk(b"IHDR", struct.pack(">IIBBBBB", SIDE, SIDE, 8, 2, 0, 0, 0))
+    return b"\x89PNG\r\n\x1a\n" + head + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
 
 
 def same(found, expected):

@@ -40,6 +40,9 @@ macro_rules! files {
 /// The example of a built-in algorithm whose job has its name, and whose data `fetch.py` gets.
 macro_rules! algorithm {
     ($name:literal, $file:literal, $data:literal, $description:literal) => {
+        algorithm!($name, $file, $data, $description, "sample.csv")
+    };
+    ($name:literal, $file:literal, $data:literal, $description:literal, $sample:literal) => {
         Example {
             name: $name,
             description: $description,
@@ -48,7 +51,7 @@ macro_rules! algorithm {
                 concat!("uv run fetch.py ", $data),
                 UP,
                 concat!("cluster submit ", $file, " --follow"),
-                concat!("cluster predict ", $name, " --input data/", $data, "/sample.csv"),
+                concat!("cluster predict ", $name, " --input data/", $data, "/", $sample),
             ],
         }
     };
@@ -112,6 +115,21 @@ const EXAMPLES: &[Example] = &[
     algorithm!("lda", "lda.toml", "review-words", "find topics in reviews; needs uv"),
     algorithm!("ntm", "ntm.toml", "review-words", "find topics with a neural network; needs uv"),
     algorithm!("ipinsights", "ipinsights.toml", "networks", "score IP addresses; needs uv and npm"),
+    algorithm!(
+        "object2vec",
+        "object2vec.toml",
+        "movie-pairs",
+        "rate films; needs uv",
+        "sample.jsonl"
+    ),
+    algorithm!("seq2seq", "seq2seq.toml", "sounds", "pronounce words; needs uv", "sample.jsonl"),
+    algorithm!(
+        "semantic-segmentation",
+        "semantic-segmentation.toml",
+        "nuclei",
+        "find the nuclei of cells; needs uv",
+        "validation/0.png > mask.png"
+    ),
     Example {
         name: "pytorch",
         description: "your own script on two ranks, in three ways; needs PyTorch",

@@ -82,11 +82,13 @@ pub(super) async fn section(
             r#"{"instances": [{"start": "2024-01-01", "target": [4, 10, 6, 7]}]}"#,
             "Send the history of each series, with `cat` and `dynamic_feat` if the training data had them.",
         )),
-        "image-classification" | "object-detection" => Some(Example::new(
-            "image/png",
-            "@image.png",
-            "Name your own image in place of `image.png`.",
-        )),
+        "object2vec" => {
+            Some(Example::new(JSON, r#"{"instances": [{"in0": [1], "in1": [1]}]}"#, ""))
+        }
+        "seq2seq" => Some(Example::new(JSON, r#"{"instances": [{"data": "text"}]}"#, "")),
+        "image-classification" | "object-detection" | "semantic-segmentation" => Some(
+            Example::new("image/png", "@image.png", "Name your own image in place of `image.png`."),
+        ),
         _ if !headers.is_empty() => {
             Some(Example::unknown("Each request names the model or container that answers it."))
         }

@@ -60,6 +60,6 @@ pub(super) fn draw(image: &str, size: [u32; 2], boxes: &[Found]) -> Markup {
         }
         (legend(named.chain((!annotated.is_empty()).then(|| ("dashed".to_owned(), "annotated")))))
         (cut(BOXES_MAX, boxes.len(), "boxes"))
-        figcaption { (summary) }
+        @if !boxes.is_empty() { figcaption { (summary) } }
     }
 }

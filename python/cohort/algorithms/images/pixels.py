@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import io
 import random
 from typing import Any
@@ -15,6 +16,7 @@ from .sources import BadData
 FORMATS = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP")
 BINARY = ("application/x-image", "application/octet-stream", "")
 BILINEAR = Image.Resampling.BILINEAR
+PICTURE_SIDE = 640
 
 
 def decode(content: bytes, name: str, stated: tuple[float, float] | None = None) -> Any:
@@ -68,3 +70,13 @@ def recolour(image: Any, dice: random.Random) -> Any:
 def tensor(image: Any, size: tuple[int, int], window: Any = None) -> Any:
     """An image or a part of it in another size, with values from 0 to 1."""
     return to_tensor(image.resize(size, BILINEAR, window))
+
+
+def picture(title: str, image: Any, boxes: list[Any]) -> dict[str, Any]:
+    """For the console. It shrinks `image`."""
+    image.thumbnail((PICTURE_SIDE, PICTURE_SIDE))
+    # The image's own metadata stay out of the model.
+    image.info.clear()
+    image.save(file := io.BytesIO(), "JPEG", quality=85)
+    jpeg = base64.b64encode(file.getvalue()).decode()
+    return {"title": title, "type": "boxes", "jpeg": jpeg, "size": image.size, "boxes": boxes}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import io
 import random
 import statistics
 from typing import Any
@@ -25,7 +23,7 @@ BACKBONES = {
 }
 # An object of which a crop shows less than this share is not learned from it.
 VISIBLE_MIN = 0.4
-PICTURES, PICTURE_SIDE, BARS_MAX = 4, 640, 50
+PICTURES, BARS_MAX = 4, 50
 
 
 def open_image(example: Example) -> Any:
@@ -150,20 +148,14 @@ class Detection(training.Task):
         )
 
     def picture(self, example: Example, least: float) -> dict[str, Any]:
-        image, names, file = open_image(example), self.model.names, io.BytesIO()
+        image, names = open_image(example), self.model.names
         found = self.model.detect(self.model.input(image)[None].to(weights.device()))[0]
         boxes = [{"label": names[int(it.key)], "corners": it.corners} for it in example.boxes] + [
             {"label": names[it.key], "corners": it.corners, "score": it.score}
             for it in found
             if it.score >= least
         ]
-        image.thumbnail((PICTURE_SIDE, PICTURE_SIDE))
-        # The image's own metadata stay out of the model.
-        image.info.clear()
-        image.save(file, "JPEG", quality=85)
-        jpeg = base64.b64encode(file.getvalue()).decode()
-        title = f"Objects in {example.source.name}"
-        return {"title": title, "type": "boxes", "jpeg": jpeg, "size": image.size, "boxes": boxes}
+        return pixels.picture(f"Objects in {example.source.name}", image, boxes)
 
 
 training.main(__package__, Detection)

@@ -1,0 +1,1 @@
+"""Object2Vec: two encoders of sequences, and a network that compares their vectors."""

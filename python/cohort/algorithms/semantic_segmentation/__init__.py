@@ -1,0 +1,1 @@
+"""Semantic segmentation: FCN, PSPNet or DeepLabV3 on a backbone of timm."""

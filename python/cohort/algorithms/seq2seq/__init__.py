@@ -1,0 +1,1 @@
+"""Sequence-to-Sequence: a recurrent or convolutional encoder and decoder, with attention."""
