@@ -348,6 +348,17 @@ fn the_sdk_serves_a_model_with_the_images_of_tgi_and_djl() {
     import_from_the_hub(true);
 }
 
+#[test]
+fn python_serves_the_models_that_the_engine_lacks() {
+    let Some(python) = python("COHORT_TEST_PYTHON") else { return };
+    let folder = scratch();
+    let dir = folder.join("c");
+    let _up = crate::common::up_with_slots(&dir, 2, &[]);
+    let script = repository("tests/cluster/other_models.py");
+    run(Command::new(python).arg(script).arg(env!("CARGO_BIN_EXE_cluster")).arg(&dir))
+        .expect_code(0);
+}
+
 fn import_from_the_hub(with_sdk: bool) {
     let folder = &*scratch();
     let (own, files) = trained(folder);

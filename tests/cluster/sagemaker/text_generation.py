@@ -64,7 +64,7 @@ check(tgi({"HF_MODEL_ID": "/opt/ml/model"}, model_data="s3://mine/llm.tar.gz"), 
 check(DJLModel(model_id="s3://mine/llm/", dtype="fp32", **COMMON), False)
 # The coordinator's own cache has this model.
 fails(tgi({"HF_MODEL_ID": "gated/tiny"}), "is gated")
-fails(DJLModel(model_id="org/other", **COMMON), "vLLM")
+fails(tgi({"HF_MODEL_ID": "org/Tiny", "QUANTIZE": "gptq"}), "quantization_config")
 put("elsewhere.tar.gz", pack({"serving.properties": b"option.model_id=\fs3://mine/llm/"}, "w:gz"))
 fails(DJLModel(model_data="s3://mine/elsewhere.tar.gz", **COMMON), "set HF_MODEL_ID")
 container = tgi({"HF_MODEL_ID": "org/Tiny", "ROPE_FACTOR": "2"}).prepare_container_def(

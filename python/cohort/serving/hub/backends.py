@@ -220,7 +220,7 @@ def load() -> Backend:
         (config.architectures or [config.model_type])[0],
     )
     if not torch.cuda.is_available() or not importlib.util.find_spec("vllm"):
-        why = "it has no GPU with vLLM"
+        why = "there is no GPU with vLLM"
     elif architecture not in importlib.import_module("vllm").ModelRegistry.get_supported_archs():
         why = "vLLM lacks the architecture"
     elif weights in QUANTISED:

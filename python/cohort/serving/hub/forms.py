@@ -46,12 +46,6 @@ def texts_of(key: str, value: Any) -> list[str]:
     return [text.encode(errors="replace").decode() for text in texts]
 
 
-def count_of(key: str, value: Any) -> int | None:
-    if value is not None and (not isinstance(value, int) or value < 1):
-        raise Refused(400, f"`{key}` is {value!r:.80}, expected a whole number from 1")
-    return value
-
-
 def only(data: dict[str, Any], *keys: str) -> None:
     if unknown := [key for key, value in data.items() if key not in keys and value is not None]:
         raise Refused(400, f"`{unknown[0]:.80}` is not supported, expected {', '.join(keys)}")
@@ -92,13 +86,13 @@ class Forms(HuggingFace):
             )
         data = pipelines.decode(body, JSON if kind == formats.JSON_LINES else content_type)
         keys = data.keys() if isinstance(data, dict) else set()
-        if model is self.sentences and self.embeds and not keys & {"text_inputs", "queries"}:
+        if model is self.sentences and self.embeds and not keys & {"text_inputs", "mode"}:
             data = data if keys else {"inputs": data}
             only(data, "inputs", "prompt_name")
             return self.embed("inputs", data, lambda rows: rows.tolist())
         if self.task == "text-ranking" or (self.task == "text-classification" and "query" in keys):
             return Asked(lambda: self.rank(data if keys else {}))
-        if self.embeds and keys & {"text_inputs", "queries"}:
+        if self.embeds and keys & {"text_inputs", "mode"}:
             return self.embeddings(data)
         if "text_inputs" in keys and "inputs" not in keys:
             return Asked(lambda: self.write(data))
@@ -152,25 +146,14 @@ class Forms(HuggingFace):
         )
 
     def embeddings(self, data: dict[str, Any]) -> Asked:
-        if (mode := data.get("mode", "embedding")) == "embedding":
-            only(data, "text_inputs", "mode", "id", "prompt_name")
-            named = {"id": data["id"]} if "id" in data else {}
-            at = slice(None) if isinstance(data.get("text_inputs"), list) else 0
-            return self.embed(
-                "text_inputs", data, lambda rows: named | {"embedding": rows[at].tolist()}
-            )
-        if mode != "nn_corpus":
-            raise Refused(400, f"`mode` is {mode!r:.80}, expected embedding or nn_corpus")
-        only(data, "corpus", "queries", "top_k", "mode")
-        queries, corpus = (texts_of(key, data.get(key)) for key in ("queries", "corpus"))
-        most, count = count_of("top_k", data.get("top_k")) or 10, len(queries)
-
-        def nearest(rows: Any) -> Any:
-            scores = self.sentences.embedder.similarity(rows[:count], rows[count:]).tolist()
-            best = (sorted(enumerate(row), key=lambda pair: -pair[1])[:most] for row in scores)
-            return [[{"corpus_id": at, "score": score} for at, score in row] for row in best]
-
-        return Asked(nearest, queries + corpus, self.sentences.prompt(None))
+        if data.get("mode", "embedding") != "embedding":
+            raise Refused(400, f"`mode` is {data['mode']!r:.80}, expected embedding")
+        only(data, "text_inputs", "mode", "id", "prompt_name")
+        named = {"id": data["id"]} if "id" in data else {}
+        at = slice(None) if isinstance(data.get("text_inputs"), list) else 0
+        return self.embed(
+            "text_inputs", data, lambda rows: named | {"embedding": rows[at].tolist()}
+        )
 
     def openai(self, data: Any) -> Asked:
         data = data if isinstance(data, dict) else {}
@@ -204,8 +187,9 @@ class Forms(HuggingFace):
         only(data, "query", key, "top_n", "model")
         if not isinstance(data.get("query"), str):
             raise Refused(400, 'expected {"query": TEXT, "texts": [TEXT, …]}')
-        found = self.sentences.rank(data["query"], texts_of(key, data.get(key)))
-        found = found[: count_of("top_n", data.get("top_n"))]
+        if (most := data.get("top_n")) is not None and (not isinstance(most, int) or most < 1):
+            raise Refused(400, f"`top_n` is {most!r:.80}, expected a whole number from 1")
+        found = self.sentences.rank(data["query"], texts_of(key, data.get(key)))[:most]
         if key == "texts":
             return [{"index": at, "score": score} for at, score in found]
         return {"results": [{"index": at, "relevance_score": score} for at, score in found]}

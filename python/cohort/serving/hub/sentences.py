@@ -9,9 +9,6 @@ from typing import Any
 from ..formats import Refused
 from ..script import Unusable
 
-# Texts of so many tokens together keep the processor busy, and their values stay in its cache.
-BATCH = 32
-
 
 class Sentences:
     """A model by its folder or name. Each use loads it when it is first needed."""
@@ -49,7 +46,7 @@ class Sentences:
         return str(prompts.get(name or self.embedder.default_prompt_name, ""))
 
     def embed(self, texts: list[str], prompt: str) -> Any:
-        return self.embedder.encode(texts, prompt=prompt, batch_size=BATCH, show_progress_bar=False)
+        return self.embedder.encode(texts, prompt=prompt, show_progress_bar=False)
 
     def count(self, texts: list[str], prompt: str) -> int:
         """The tokens that the model reads."""
