@@ -53,7 +53,7 @@ class Parser:
                     fields.setdefault(name, {})[value["key"]] = value.get("value", "")
                 elif name in LISTS:
                     fields.setdefault(name, []).append(value)
-                elif fields.setdefault(name, value) is not value:
+                elif fields.setdefault(name, value) is not value and name in FIELDS:
                     raise Unusable(f"{FILE} has the field `{name}` twice")
             self.skip(",", ";")
         self.skip(*CLOSING.values())
@@ -96,7 +96,7 @@ def refuse_unsupported(config: Config) -> None:
     if config.get("model_transaction_policy", {}).get("decoupled"):
         lacking.append("decoupled")
     if lacking:
-        raise Unusable(f"{FILE} has `{lacking[0]}`, which is not supported: remove it")
+        raise Unusable(f"{FILE} has `{lacking[0]}`, which is misspelt or not supported")
 
 
 def versions(folder: Path, config: Config) -> dict[int, Path]:
