@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a notebook that was written for SageMaker on a new cluster, and lists the jobs that it created.
 
-Usage: benches/notebook.py CLUSTER NOTEBOOK [--skip REGEX] [--raises REGEX] [--data s3://BUCKET/KEY=FILE]...
+Usage: benches/notebook.py CLUSTER NOTEBOOK [--skip REGEX] [--raises REGEX] [--data s3://BUCKET/KEY=FILE]... [--image NAME=FOLDER]...
 Run it with a Python that has IPython and the packages of the notebook. The notebook runs in its own folder.
 Exits with 1 if a cell does not end as expected.
 """
@@ -59,6 +59,7 @@ def main():
     parser.add_argument("--skip", default="(?!)", help="leaves out the cells that match")
     parser.add_argument("--raises", default="(?!)", help="the cells that match must fail")
     parser.add_argument("--data", action="append", default=[], help="an object that the notebook expects to find")
+    parser.add_argument("--image", action="append", default=[], help="a base image, which is built first")
     parser.add_argument("--cells", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.cells:
@@ -70,12 +71,14 @@ def main():
         up = subprocess.Popen([args.cluster, "--json", "up", "--port", "0", "--slots", "8"], cwd=folder, stdout=subprocess.PIPE)
         try:
             up.stdout.readline()
-            variables = os.environ | json.loads(ask("--json", "env"))
+            variables = os.environ | json.loads(ask("--json", "env", "--docker"))
             variables["PATH"] = os.path.dirname(sys.executable) + os.pathsep + variables["PATH"]
             # What `%store` saved in another run refers to another cluster.
             variables["IPYTHONDIR"] = folder
             for pair in args.data:
                 upload(variables, *pair.rsplit("=", 1))
+            for name, context in (pair.split("=", 1) for pair in args.image):
+                ask("build", os.path.abspath(context), "-t", name)
             # A new process, because Python reads PYTHONPATH when it starts.
             command = [sys.executable, __file__, args.cluster, args.notebook, "--cells", "--skip", args.skip, "--raises", args.raises]
             ended = subprocess.run(command, cwd=args.notebook.parent, env=variables)

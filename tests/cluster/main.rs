@@ -9,6 +9,7 @@ mod backups;
 mod bench_collective;
 mod bench_faults;
 mod brought;
+mod builds;
 mod capacity;
 mod capture;
 mod chaos;

@@ -42,8 +42,8 @@ const OCCASIONAL: [&str; 8] = [
     "moving_ns",
     "started_ns",
 ];
-/// Commands that print no result, and `train`, which needs large libraries: tests/cluster/train.rs checks its fields.
-const SILENT: [&str; 4] = ["coordinator", "worker", "join", "train"];
+/// Commands that print no result, and `build` and `train`, which need other programs: their own tests check their fields.
+const SILENT: [&str; 5] = ["build", "coordinator", "worker", "join", "train"];
 /// Commands that stand for another one, and so print its fields.
 const SAME: [(&str, &str); 17] = [
     ("backup-schedule delete", "delete"),

@@ -89,7 +89,8 @@ const S3: [&str; 6] = [
     "DELETE /BUCKET/KEY",
 ];
 /// The operations of other services than SageMaker, whose model lists its own.
-const AWS: [(&str, &str); 7] = [
+const AWS: [(&str, &str); 8] = [
+    ("codebuild", "BatchGetBuilds CreateProject DeleteProject StartBuild"),
     ("athena", "GetQueryExecution GetQueryResults StartQueryExecution StopQueryExecution"),
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
     ("monitoring", "GetMetricData GetMetricStatistics ListMetrics"),
