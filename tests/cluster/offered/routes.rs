@@ -102,7 +102,11 @@ const AWS: [(&str, &str); 8] = [
     ),
     ("sns", "CreateTopic DeleteTopic"),
     ("sts", "GetCallerIdentity"),
-    ("iam", "GetRole SimulatePrincipalPolicy"),
+    (
+        "iam",
+        "GetRole SimulatePrincipalPolicy CreateRole DeleteRole AttachRolePolicy DetachRolePolicy PutRolePolicy \
+         DeleteRolePolicy ListAttachedRolePolicies CreatePolicy DeletePolicy",
+    ),
 ];
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
