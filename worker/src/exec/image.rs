@@ -342,7 +342,7 @@ impl Blobs {
                 Ok(Box::new(registry.layer(&name.to_string_lossy(), bytes)?))
             }
             Self::Folder(folder) => match File::open(folder.join(name)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
+                Err(error) if error.kind() == NotFound => Err(missing()),
                 opened => Ok(Box::new(opened?)),
             },
             Self::Archive(archive, parts) => {
@@ -568,7 +568,7 @@ fn remove(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == NotFound => Ok(()),
         Err(error) => Err(error),
     }
 }
