@@ -225,3 +225,26 @@ fn podman_provides_images_by_name() {
     let missing = start("localhost/no-such-image").expect_code(1);
     assert!(missing.stderr.contains("image `localhost/no-such-image`: "), "{missing:?}");
 }
+
+#[test]
+fn projects_keep_images_and_workers_pull_them() {
+    let Some(python) = crate::sagemaker::python("COHORT_MOTO_SERVER") else { return };
+    let folder = &*scratch();
+    if !compile(folder) {
+        return eprintln!("SKIPPED: images: `cc -static` does not work here");
+    }
+    let paths = ["c", "program"].map(|name| folder.join(name).display().to_string());
+    let (dir, script) = (folder.join("c"), common::repository("tests/cluster/sagemaker/images.py"));
+    let up = || up_with_slots(&dir, 2, &["--coordinators", "3"]);
+    let (first, program) = (up(), env!("CARGO_BIN_EXE_cluster"));
+    let arguments = [script.to_str().expect("UTF-8"), program, &paths[1], &paths[0]];
+    crate::sagemaker::client(&python, &dir, &arguments).expect_code(0);
+    first.stop();
+    let stored = || common::files_below(&dir.join("store/images"));
+    for path in stored() {
+        fs::File::open(path).and_then(|it| it.set_modified(std::time::UNIX_EPOCH)).expect("aged");
+    }
+    let _up = up();
+    // The manifest, the description and the layer of a kept image, and of a deleted one for which a job waits.
+    eventually("only what is needed stays", || (stored().len() == 6).then_some(()));
+}

@@ -20,9 +20,13 @@ const SERVE: [&str; 8] = [
     "GET /v1/models",
     "GET /v1/models/ID",
 ];
-const COORDINATOR: [&str; 14] = [
+const COORDINATOR: [&str; 18] = [
     "GET /catalogue.json",
     "GET /open/NAME",
+    "GET /v2/NAME/manifests/ID",
+    "PUT /v2/NAME/manifests/ID",
+    "GET /v2/NAME/blobs/ID",
+    "POST /v2/NAME/blobs/uploads/",
     "GET /ping",
     "GET /metrics",
     "GET /endpoints/NAME/ping",
@@ -89,7 +93,7 @@ const S3: [&str; 6] = [
     "DELETE /BUCKET/KEY",
 ];
 /// The operations of other services than SageMaker, whose model lists its own.
-const AWS: [(&str, &str); 8] = [
+const AWS: [(&str, &str); 9] = [
     ("codebuild", "BatchGetBuilds CreateProject DeleteProject StartBuild"),
     ("athena", "GetQueryExecution GetQueryResults StartQueryExecution StopQueryExecution"),
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
@@ -99,6 +103,11 @@ const AWS: [(&str, &str); 8] = [
         "DeleteScalingPolicy DeleteScheduledAction DeregisterScalableTarget DescribeScalableTargets \
          DescribeScalingActivities DescribeScalingPolicies DescribeScheduledActions PutScalingPolicy \
          PutScheduledAction RegisterScalableTarget",
+    ),
+    (
+        "ecr",
+        "BatchDeleteImage BatchGetImage CreateRepository DeleteRepository DescribeImages DescribeRepositories \
+         GetAuthorizationToken ListImages PutImage SetRepositoryPolicy",
     ),
     ("sns", "CreateTopic DeleteTopic"),
     ("sts", "GetCallerIdentity"),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::spec::image::{MANIFEST_TYPES, Reference, check_digest};
 use regex::Regex;
 use reqwest::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
-use reqwest::{Certificate, Client, RequestBuilder, Response, StatusCode, Url};
+use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -84,8 +84,7 @@ impl Registry {
         let url =
             format!("https://{}", if host == DOCKER_HUB { "registry-1.docker.io" } else { host });
         let is_local = Url::parse(&url).is_ok_and(|url| is_loopback(&url));
-        let client = Client::builder().tls_certs_merge(authorities(host));
-        let client = if is_local { client.no_proxy() } else { client };
+        let client = if is_local { Client::builder().no_proxy() } else { Client::builder() };
         let login = login(&auth_files(), host, &repository);
         let mut registry = Self { login, ..Self::new(client, host, &url, repository, cache)? };
         // As for Docker, one on this machine needs no TLS.
@@ -326,19 +325,6 @@ impl Registry {
         self.authorization.replace(token.map(|token| format!("Bearer {token}")));
         Ok(())
     }
-}
-
-/// The authorities that podman and docker trust for a registry, besides those of the host.
-fn authorities(host: &str) -> Vec<Certificate> {
-    let folders =
-        ["/etc/containers/certs.d", "/etc/docker/certs.d"].map(|all| Path::new(all).join(host));
-    let files = folders.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
-    let files =
-        files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|it| it == "crt"));
-    files
-        .filter_map(|path| Certificate::from_pem_bundle(&fs::read(path).ok()?).ok())
-        .flatten()
-        .collect()
 }
 
 /// Where `podman login` and `docker login` write.
