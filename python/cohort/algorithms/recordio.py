@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 import struct
-from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
+
+from google.protobuf import descriptor_pb2, message, message_factory
 
 from ..files import Refusal
 
 RECORDIO = "application/x-recordio-protobuf"
 MAGIC = struct.pack("<I", 0xCED7230A)
-FLOATS, DOUBLES, INTEGERS, BYTES = 2, 3, 7, 9
+FLOATS, INTEGERS = "Floats", "Integers"
+# The numbers, types and names of the fields. A single value is encoded as a list of one.
+MESSAGES = {
+    "Record": ["1 Entry features", "2 Entry label"],
+    "Entry": ["1 string key", "2 Value value"],
+    "Value": ["2 Floats Floats", "3 Doubles Doubles", "7 Integers Integers"],
+    "Floats": ["1 float values", "2 uint64 keys", "3 uint64 shape"],
+    "Doubles": ["1 double values", "2 uint64 keys", "3 uint64 shape"],
+    "Integers": ["1 int32 values", "2 uint64 keys", "3 uint64 shape"],
+}
 
 
 class Tensor(NamedTuple):
     """It is sparse if it has `keys`, or a `shape` without values."""
 
-    # Numbers, or byte strings. To be written, it can also be a flat array of NumPy.
     values: Any
     keys: Sequence[int] = ()
     shape: Sequence[int] = ()
-    kind: int = FLOATS
+    kind: str = FLOATS
 
 
 class Record(NamedTuple):
@@ -29,57 +38,25 @@ class Record(NamedTuple):
     label: Mapping[str, Tensor]
 
 
-def varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number, and where it ends."""
-    value = 0
-    for shift in range(0, 64, 7):
-        byte, at = data[at], at + 1
-        value |= (byte & 127) << shift
-        if byte < 128:
-            return value, at
-    raise ValueError
+def message_class() -> Any:
+    file: Any = descriptor_pb2.FileDescriptorProto(name="record.proto", syntax="proto3")
+    for name, fields in MESSAGES.items():
+        add = file.message_type.add(name=name).field.add
+        for number, kind, field in map(str.split, fields):
+            typed = {"type_name": kind} if kind in MESSAGES else {"type": f"TYPE_{kind.upper()}"}
+            add(name=field, number=int(number), label="LABEL_REPEATED", **typed)
+    return message_factory.GetMessages([file])["Record"]
 
 
-def varints(data: bytes) -> list[int]:
-    found, value, shift = [], 0, 0
-    for byte in data:
-        if byte < 128:
-            found.append(value | byte << shift)
-            value = shift = 0
-        elif (shift := shift + 7) < 64:
-            value |= (byte & 127) << shift - 7
-        else:
-            break
-    if shift:
-        raise ValueError
-    return found
+Message = message_class()
 
 
-def fields(message: bytes) -> Iterator[tuple[int, bytes]]:
-    """The number and the bytes of each. A repeated field looks the same packed or not."""
-    end = 0
-    while end < len(message):
-        tag, at = varint(message, end)
-        if tag & 7 == 2:
-            length, at = varint(message, at)
-            end = at + length
-        else:
-            end = at + {1: 8, 5: 4}[tag & 7] if tag & 7 else varint(message, at)[1]
-        if end > len(message):
-            raise ValueError
-        yield tag >> 3, message[at:end]
-
-
-def tensor_of(kind: int, message: bytes) -> Tensor:
-    parts = list(fields(message))
-    if kind == BYTES:
-        return Tensor([it for field, it in parts if field == 1], kind=kind)
-    values, keys, shape = (b"".join([it for at, it in parts if at == one]) for one in (1, 2, 3))
-    if kind == INTEGERS:
-        numbers = array("i", [(it + 2**31) % 2**32 - 2**31 for it in varints(values)])
-        return Tensor(numbers, varints(keys), varints(shape), kind)
-    code = {FLOATS: "f", DOUBLES: "d"}[kind]
-    return Tensor(array(code, values), varints(keys), varints(shape), kind)
+def tensors_of(entries: Any) -> dict[str, Tensor]:
+    return {
+        entry.key[0]: Tensor(it.values, it.keys, it.shape, field.name)
+        for entry in entries
+        for field, (it,) in entry.value[0].ListFields()
+    }
 
 
 def read(data: bytes, name: str) -> Iterator[Record]:
@@ -93,53 +70,23 @@ def read(data: bytes, name: str) -> Iterator[Record]:
             raise Refusal(f"{place}: expected RecordIO's magic number; check the content type")
         if end > len(data):
             raise Refusal(f"{place} is cut off: the end of the data is missing; copy them again")
-        maps: dict[int, dict[str, Tensor]] = {1: {}, 2: {}}
         try:
-            for field, entry in fields(data[at + 8 : end]):
-                if field in maps:
-                    pair = dict(fields(entry))
-                    for kind, message in fields(pair[2]):
-                        maps[field][pair[1].decode()] = tensor_of(kind, message)
-        except (ValueError, LookupError):
+            found = Message.FromString(data[at + 8 : end])
+            record = Record(tensors_of(found.features), tensors_of(found.label))
+        except (message.DecodeError, ValueError, LookupError):
             raise Refusal(f"{place} is no protobuf `Record`; write the data again") from None
-        yield Record(maps[1], maps[2])
+        yield record
         at = end + -end % 4
-
-
-def packed(numbers: Sequence[int]) -> bytes:
-    found = bytearray()
-    for number in numbers:
-        rest = int(number) % 2**64
-        while rest > 127:
-            found.append(rest & 127 | 128)
-            rest >>= 7
-        found.append(rest)
-    return bytes(found)
-
-
-def put(field: int, content: bytes) -> bytes:
-    return packed([field << 3 | 2, len(content)]) + content
-
-
-def message_of(tensor: Tensor) -> bytes:
-    values, keys, shape, kind = tensor
-    if kind == BYTES:
-        return b"".join(put(1, it) for it in values)
-    code = "f" if kind == FLOATS else "d"
-    if kind == INTEGERS:
-        content = packed(values)
-    else:
-        numbers = values.astype(code) if hasattr(values, "astype") else array(code, values)
-        content = numbers.tobytes()
-    parts = enumerate((content, packed(keys), packed(shape)), 1)
-    return b"".join(put(field, it) for field, it in parts if it)
 
 
 def write(record: Record) -> bytes:
     """A record in its frame. Most answers have only a `label`."""
-    message = b"".join(
-        put(field, put(1, name.encode()) + put(2, put(tensor.kind, message_of(tensor))))
-        for field, tensors in enumerate(record, 1)
-        for name, tensor in tensors.items()
-    )
-    return MAGIC + struct.pack("<I", len(message)) + message + bytes(-len(message) % 4)
+    found = Message()
+    for entries, tensors in zip((found.features, found.label), record, strict=True):
+        for name, (values, keys, shape, kind) in tensors.items():
+            value = entries.add(key=[name]).value.add()
+            # The elements of an array of NumPy are slow to take.
+            numbers = values.data if hasattr(values, "dtype") else values
+            getattr(value, kind).add(values=numbers, keys=keys, shape=shape)
+    content: bytes = found.SerializeToString()
+    return MAGIC + struct.pack("<I", len(content)) + content + bytes(-len(content) % 4)
