@@ -74,8 +74,9 @@ impl HttpFront {
         let (address, shutdown) = (HttpAddress::default(), CancellationToken::new());
         let (raft, newest) = watch::channel(raft);
         let features = Access::new();
-        options.fronts.queues = queues.routes(newest.clone()).merge(features.routes());
         let fronts = &mut options.fronts;
+        let guarded = queues.routes(newest.clone()).merge(features.routes());
+        fronts.queues = std::mem::take(&mut fronts.queues).merge(guarded);
         let gate =
             Gate::new(options.keys.clone(), fronts.audit.clone(), guard::Newest(newest.clone()));
         for router in [fronts.aws.as_mut(), fronts.apps.as_mut(), Some(&mut fronts.routed)]

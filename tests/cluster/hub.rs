@@ -254,16 +254,8 @@ fn with_catalogue(folder: &Path) -> (Hub, Running, PathBuf) {
     let (hub, dir) = (Hub::start(folder, models.into()), folder.join("cluster"));
     let (entries, config) = (folder.join("entries.toml"), folder.join("cluster.toml"));
     std::fs::write(&config, format!("cluster.catalogue = {entries:?}")).expect("written");
-    let words = [
-        "--json",
-        "up",
-        "--port",
-        "0",
-        "--slots",
-        "4",
-        "--config",
-        config.to_str().expect("UTF-8"),
-    ];
+    let mut words = Vec::from_iter("--json up --port 0 --slots 4 --config".split(' '));
+    words.extend(config.to_str());
     for (right, wrong, expected) in [
         ("text-generation", "text-generaton", "did you mean `text-generation`"),
         ("org/Tiny", "../Tiny", "expected ORG/NAME"),

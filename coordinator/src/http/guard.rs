@@ -108,7 +108,7 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
     let is_for_replica = matches!(rest.split('/').next(), Some("v1" | "v2" | "layout"));
     match first {
         "ping" => {}
-        "metrics" => pass.allow(Action::Enter).await?,
+        "metrics" | "catalogue.json" => pass.allow(Action::Enter).await?,
         // The list of models and the layout are for callers: they can start a replica.
         "endpoints" if method.is_safe() && !is_for_replica => {
             // The list has the ids of other callers' requests, with which their results can be read.

@@ -80,12 +80,13 @@ pub fn start(
         apps,
     };
     let apps = Some(console::apps_router(console.clone()));
-    let console = console::router(console).merge(catalogue.router());
+    let console = console::router(console);
     Ok((
         Fronts {
             aws,
             reports,
             apps,
+            queues: catalogue.router(),
             routed: console.merge(mlflow).merge(oci::router(registry)),
             ..Fronts::default()
         },

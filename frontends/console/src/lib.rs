@@ -13,6 +13,7 @@ mod ansi;
 mod apps;
 mod assets;
 mod audit;
+mod catalogue;
 mod charts;
 mod compare;
 mod cost;
@@ -118,8 +119,8 @@ pub fn router(options: ConsoleOptions) -> Router {
     Router::new()
         .route("/", get(overview::show))
         .route("/queue", get(queue::show))
-        .route("/catalogue", get(start::catalogue::list))
-        .route("/catalogue/{id}", get(start::catalogue::show).post(start::catalogue::add))
+        .route("/catalogue", get(catalogue::list))
+        .route("/catalogue/{id}", get(catalogue::show))
         .route("/cost", get(cost::show))
         .route("/data", get(data::show))
         .route("/data/download", get(data::download))

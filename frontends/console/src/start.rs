@@ -1,6 +1,5 @@
 //! The forms that start work. Each is sent to its own address, and leads to the page of what it has started.
 
-pub(crate) mod catalogue;
 mod inputs;
 pub(crate) mod job;
 pub(crate) mod monitor;

@@ -12,4 +12,4 @@ pub mod rerun;
 pub mod search;
 
 pub use error::{Error, Result};
-pub use sagemaker::{catalogue, jumpstart};
+pub use sagemaker::catalogue;

@@ -1,16 +1,12 @@
 //! The catalogue of pretrained models: catalogue.toml, and the administrator's file. All fronts show the same.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use api::document::{self, nearest, unknown};
-use axum::Router;
-use axum::extract::{Request, State};
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
-use coordinator_core::rights::{Action, is_built_in};
-use gate::{Gate, Refused};
+use axum::{Json, Router};
+use coordinator_core::rights::is_built_in;
 use serde::{Deserialize, Serialize};
 
 use crate::instances;
@@ -110,6 +106,11 @@ impl Entry {
             format!("found the model {model:?}, expected ORG/NAME, as on the hub")
         } else if self.fine_tune && !TUNABLE.contains(&task.as_str()) {
             format!("fine_tune is not available for {task}, only for {}", TUNABLE.join(", "))
+        } else if !instances::names().any(|it| it == self.instance_type) {
+            format!(
+                "found the instance_type {:?}, expected such as ml.g5.xlarge",
+                self.instance_type
+            )
         } else if !self.deploy && !self.fine_tune {
             "it can be neither deployed nor fine-tuned: set deploy or fine_tune to true".into()
         } else {
@@ -128,39 +129,35 @@ impl Entry {
         all.into_iter().filter_map(|(holds, mark)| holds.then_some(mark)).collect()
     }
 
-    /// The commands that deploy it and send its example, as words. `URL` is what the first one prints.
-    pub fn commands(&self) -> [Vec<String>; 2] {
-        let (name, Example { content_type, body }) = (short_name(&self.id), &self.example);
-        let model = if self.deploy { format!("{SCHEME}{}", self.id) } else { format!("my-{name}") };
-        let content_type = format!("Content-Type: {content_type}");
-        let deploy = ["cluster", "deploy", &model];
-        let send = ["curl", "-H", &content_type, "--data-binary", body, "URL"];
-        [deploy.map(str::to_owned).into(), send.map(str::to_owned).into()]
+    /// The commands that deploy it and send its example. `quoted`: a word for the shell.
+    pub fn commands(&self, quoted: impl Fn(&str) -> String) -> String {
+        let (id, Example { content_type, body }) = (&self.id, &self.example);
+        let model = if self.deploy { format!("{SCHEME}{id}") } else { self.tuned_name() };
+        let (header, body) = (quoted(&format!("Content-Type: {content_type}")), quoted(body));
+        format!("cluster deploy {model}\ncurl -H {header} --data-binary {body} URL")
+    }
+
+    fn tuned_name(&self) -> String {
+        format!("my-{}", short_name(&self.id))
     }
 
     /// A job file that fine-tunes it, if that is possible.
     pub fn job(&self) -> Option<String> {
-        let (name, model) = (short_name(&self.id), &self.model);
-        let (data, uri) = match self.task.as_str() {
+        let (name, model) = (self.tuned_name(), &self.model);
+        let classifier = format!("pretrained_model = \"{model}\"\nepochs = 3");
+        let lora = format!(
+            "lora_rank = 16\nlearning_rate = 0.0005\n\n[model]\nfrom = \"hf://{model}\"\n\n\
+             [batch]\nglobal = 8\n\n[stop]\nmax_epochs = 3"
+        );
+        let rows = "Rows with `messages`, `prompt` and `completion`, or `text`";
+        let (algorithm, data, uri, rest) = match self.task.as_str() {
             _ if !self.fine_tune => return None,
-            GENERATION => {
-                ("Rows with `messages`, `prompt` and `completion`, or `text`", "train.jsonl")
-            }
-            "text-classification" => ("Rows with a class and a text", "data.csv"),
-            _ => ("A folder of images for each class", "images"),
-        };
-        let (algorithm, rest) = match self.task.as_str() {
-            GENERATION => (
-                "transformer",
-                format!(
-                    "lora_rank = 16\nlearning_rate = 0.0005\n\n[model]\nfrom = \"hf://{model}\"\n\n\
-                     [batch]\nglobal = 8\n\n[stop]\nmax_epochs = 3"
-                ),
-            ),
-            _ => (CLASSIFIER, format!("pretrained_model = \"{model}\"\nepochs = 3")),
+            GENERATION => ("transformer", rows, "train.jsonl", lora),
+            "text-classification" => (CLASSIFIER, "Rows of class and text", "data.csv", classifier),
+            _ => (CLASSIFIER, "A folder of images for each class", "images", classifier),
         };
         Some(format!(
-            "name = \"my-{name}\"\nalgorithm = \"{algorithm}\"\n\n[channels]\n# {data}.\n\
+            "name = \"{name}\"\nalgorithm = \"{algorithm}\"\n\n[channels]\n# {data}.\n\
              train = {{ uri = \"{uri}\" }}\n\n[hyperparameters]\n{rest}"
         ))
     }
@@ -194,13 +191,11 @@ impl Catalogue {
         let read = document::read_text(path).and_then(|text| document::parse(&text, &origin));
         let Added { entry: mut all } = read.map_err(|it| format!("cluster.catalogue: {it}"))?;
         for (at, entry) in all.iter().enumerate() {
-            let is_twice = all[..at].iter().any(|it| it.id.eq_ignore_ascii_case(&entry.id));
+            let id = &entry.id;
+            let is_twice = all[..at].iter().any(|it| it.id.eq_ignore_ascii_case(id));
             let twice = is_twice.then(|| "an earlier entry has this id: remove one".to_owned());
             if let Some(mistake) = entry.mistake().or(twice) {
-                return Err(format!(
-                    "cluster.catalogue: {origin}: entry {:?}: {mistake}",
-                    entry.id
-                ));
+                return Err(format!("cluster.catalogue: {origin}: entry {id:?}: {mistake}"));
             }
         }
         let is_kept = |own: &&Entry| !all.iter().any(|it| it.id.eq_ignore_ascii_case(&own.id));
@@ -237,33 +232,12 @@ impl Catalogue {
 
     /// The tasks that have entries, sorted.
     pub fn tasks(&self) -> Vec<&str> {
-        let all = std::collections::BTreeSet::from_iter(self.0.iter().map(|it| it.task.as_str()));
-        all.into_iter().collect()
+        Vec::from_iter(BTreeSet::from_iter(self.0.iter().map(|it| it.task.as_str())))
     }
 
-    /// Answers [`PATH`] for whoever has a key or the cluster's token.
+    /// Answers [`PATH`]. The gateway checks the callers.
     pub fn router(self) -> Router {
-        Router::new().route(PATH, axum::routing::get(answer)).with_state(self)
-    }
-}
-
-async fn answer(State(catalogue): State<Catalogue>, request: Request) -> Response {
-    let (head, what) = (request.into_parts().0, format!("GET {PATH}"));
-    let allowed = async {
-        let (gate, address) = (Gate::of(&head.extensions)?, gate::address(&head.extensions));
-        let at = |caller: api::caller::Caller| caller.at(api::caller::Front::SageMaker, address);
-        let sent = head.headers.get(header::AUTHORIZATION).and_then(|it| it.to_str().ok());
-        let caller = sent.and_then(|it| gate.identify(it.strip_prefix("Bearer ")?));
-        let missing = "expected a key or the cluster's token in the header Authorization";
-        let caller = caller.ok_or_else(|| gate.refuse(&at(Default::default()), &what, missing))?;
-        gate.admit(at(caller), &what).await?.allow(Action::Enter).await
-    };
-    match allowed.await {
-        Ok(()) => {
-            let json = serde_json::json!(*catalogue.0).to_string();
-            ([(header::CONTENT_TYPE, "application/json")], json).into_response()
-        }
-        Err(Refused { status, message }) => (status, message).into_response(),
+        Router::new().route(PATH, axum::routing::get(move || async move { Json(self.0.to_vec()) }))
     }
 }
 
@@ -275,7 +249,6 @@ mod tests {
     fn the_built_in_entries_obey_the_rules_for_added_ones() {
         for entry in Catalogue::default().0.iter() {
             assert_eq!(entry.mistake(), None, "{}", entry.id);
-            assert!(instances::names().any(|it| it == entry.instance_type), "{}", entry.id);
         }
     }
 }

@@ -183,6 +183,7 @@ async fn import_container(
     // It has no code of the user, and its replicas must reach the hub.
     let is_of_catalogue = data.is_some_and(is_built_in)
         && scripts.is_none()
+        && images::find(image).is_some()
         && container["Environment"]["HF_TRUST_REMOTE_CODE"].is_null();
     let network_isolation = network_isolation && !is_of_catalogue;
     let mut environment: BTreeMap<String, String> =

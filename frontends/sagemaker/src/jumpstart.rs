@@ -1,5 +1,4 @@
-//! The catalogue as the files of JumpStart, which the SDK reads from a bucket or a folder. They also lead it to LightGBM and
-//! CatBoost.
+//! The catalogue as the files of JumpStart, which the SDK reads from a bucket. They also lead it to LightGBM and CatBoost.
 //!
 //! The archive of a model has only its name on the hub and its task. Its key says the same, so a request that names it needs no
 //! catalogue.
@@ -8,8 +7,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use api::protocol::command::Apply;
-use coordinator_core::kinds::model::{Model, ModelSpec, Source};
 use coordinator_core::rights::{is_built_in, jumpstart_key};
 use flate2::write::GzEncoder;
 use python::Library;
@@ -17,15 +14,16 @@ use serde_json::{Value, json};
 
 use crate::catalogue::{CLASSIFIER, Catalogue, Entry, GENERATION, untrained};
 use crate::error::{ApiError, Result};
-use crate::{instances, resources};
+use crate::instances;
 
-/// The variables that name the folder.
+/// The variables with which the SDK would read a folder instead. Earlier releases set them.
 pub const FOLDER_VARIABLES: [&str; 2] = [
     "AWS_JUMPSTART_MANIFEST_LOCAL_ROOT_DIR_OVERRIDE",
     "AWS_JUMPSTART_SPECS_LOCAL_ROOT_DIR_OVERRIDE",
 ];
-/// The variable with the bucket of the scripts and models, and its value.
-pub const BUCKET_VARIABLE: (&str, &str) = ("AWS_JUMPSTART_CONTENT_BUCKET_OVERRIDE", "cohort");
+/// The variable with the bucket for all regions, and its value.
+pub const BUCKET_VARIABLE: (&str, &str) =
+    ("AWS_JUMPSTART_CONTENT_BUCKET_OVERRIDE", "jumpstart-cache-prod-us-east-1");
 /// The image that fine-tunes language models, and the module of `python/cohort` that stands for it.
 pub(crate) const LORA: (&str, &str) = ("built-in/lora", "lora");
 /// Stands for the scripts, which programs pass on.
@@ -56,12 +54,6 @@ fn listed(catalogue: &Catalogue) -> impl Iterator<Item = (String, Listed<'_>)> {
     trees.chain(catalogue.0.iter().map(|it| (it.id.clone(), Listed::Entry(it))))
 }
 
-/// The files of the folder by their paths.
-pub fn files(catalogue: &Catalogue) -> Vec<(String, Value)> {
-    let file = |(id, it): (String, Listed)| (key_of(&id), specification(&id, &it));
-    listed(catalogue).map(file).chain([(MANIFEST.into(), manifest(catalogue))]).collect()
-}
-
 fn key_of(id: &str) -> String {
     format!("{SPECIFICATIONS}{id}.json")
 }
@@ -70,23 +62,19 @@ fn header(id: &str, version: &str, sdk: &str) -> Value {
     json!({ "model_id": id, "version": version, "min_version": sdk, "spec_key": key_of(id) })
 }
 
-fn manifest(catalogue: &Catalogue) -> Value {
-    listed(catalogue).flat_map(|(id, _)| VERSIONS.map(|it| header(&id, it, "2.0.0"))).collect()
-}
-
 /// Whether [`object`] answers for an address, whatever the bucket has.
 pub(crate) fn has_object(uri: &str) -> bool {
-    let Some(key) = jumpstart_key(uri) else { return false };
-    // Users may have a file of this name in the cluster's own bucket.
-    let is_manifest = key == MANIFEST && !uri.starts_with("s3://cohort/");
-    is_manifest || key == PROPRIETARY || key.starts_with(SPECIFICATIONS) || is_built_in(uri)
+    // The cluster's own bucket belongs to the users.
+    let key = jumpstart_key(uri).filter(|_| !uri.starts_with("s3://cohort/")).unwrap_or_default();
+    [MANIFEST, PROPRIETARY].contains(&key) || key.starts_with(SPECIFICATIONS) || is_built_in(uri)
 }
 
 /// The content at such an address.
 pub(crate) fn object(catalogue: &Catalogue, uri: &str) -> io::Result<Option<Vec<u8>>> {
+    let versions = |(id, _): (String, _)| VERSIONS.map(|it| header(&id, it, "2.0.0"));
     let json = match jumpstart_key(uri).unwrap_or_default() {
         _ if is_built_in(uri) => return archive(uri).map(Some),
-        MANIFEST => Some(manifest(catalogue)),
+        MANIFEST => Some(listed(catalogue).flat_map(versions).collect()),
         // The SDK fails on an empty list, and hides an entry that needs a later SDK.
         PROPRIETARY => Some(json!([header("none", VERSIONS[0], "9999.0.0")])),
         key => listed(catalogue)
@@ -160,7 +148,7 @@ fn of_entry(entry: &Entry) -> Value {
         "training_supported": entry.fine_tune,
         "incremental_training_supported": entry.fine_tune,
         "training_artifact_key": model_key(&entry.task, &entry.model),
-        "hosting_artifact_key": hosting_key(entry),
+        "hosting_artifact_key": model_key(if entry.deploy { &entry.task } else { UNTRAINED }, &entry.model),
         "hosting_use_script_uri": false,
         "predictor_specs": {
             "default_content_type": content_type,
@@ -194,10 +182,6 @@ fn image_of(entry: &Entry) -> String {
 
 fn model_key(task: &str, model: &str) -> String {
     format!("built-in/hub/{task}/{model}/model.tar.gz")
-}
-
-fn hosting_key(entry: &Entry) -> String {
-    model_key(if entry.deploy { &entry.task } else { UNTRAINED }, &entry.model)
 }
 
 /// The task and the name of the model, if an address is that of its archive.
@@ -247,17 +231,4 @@ pub(crate) fn completed(container: &Value, data: &Path) -> Result<Value> {
         }
     }
     Ok(container)
-}
-
-/// What creates the model of an entry, as `JumpStartModel` does. The leader imports it.
-///
-/// # Errors
-/// If the name is not allowed.
-pub fn model(entry: &Entry, name: &str) -> Result<Apply, String> {
-    let data = format!("s3://{}/{}", BUCKET_VARIABLE.1, hosting_key(entry));
-    let container = json!({ "Image": image_of(entry), "ModelDataUrl": data });
-    let request = json!({ "ModelName": name, "PrimaryContainer": container });
-    let source = Some(Source { request, fingerprint: Some(String::new()), ..Source::default() });
-    let spec = ModelSpec { source, ..ModelSpec::default() };
-    resources::new::<Model>(name, &spec, BTreeMap::new()).map_err(|error| error.message)
 }

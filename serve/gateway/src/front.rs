@@ -67,7 +67,7 @@ pub struct Fronts {
     pub routed: Router,
     /// Takes what the gateway has measured.
     pub reports: Option<tokio::sync::mpsc::Sender<Report>>,
-    /// More routes of endpoints. The gateway checks the callers of these.
+    /// More routes, such as those of queues. The gateway checks the callers of these.
     pub queues: Router,
     /// Answers at a second port, which is another origin for browsers. The requests of `routed` then have an [`AppsPort`].
     pub apps: Option<Router>,

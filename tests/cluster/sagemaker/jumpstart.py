@@ -1,7 +1,6 @@
 """JumpStart's classes, as a member of a project, with the entries of `hub.rs`."""
 
 import json
-import os
 import tempfile
 from pathlib import Path
 
@@ -19,9 +18,6 @@ REQUEST = {"inputs": "Q:", "parameters": {"max_new_tokens": 4, "return_full_text
 
 assert list_jumpstart_models("framework == our") == ["our-llm-closed", TINY]
 JumpStartEstimator("lightgbm-regression-model", **COMMON)
-# As in a notebook on the cluster, the rest comes from AWS's bucket.
-for name in [name for name in os.environ if name.startswith("AWS_JUMPSTART_")]:
-    del os.environ[name]
 manifest = boto3.client("s3").get_object(
     Bucket="jumpstart-cache-prod-us-east-1", Key="models_manifest.json"
 )

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::ExitClass;
 use api::document::unknown;
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use sagemaker::catalogue::{Catalogue, Entry, PATH, SCHEME, untrained};
 
 use crate::args::{self, Global};
@@ -15,25 +15,12 @@ use crate::{http, output};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// That of the coordinator at `url`.
-pub(super) async fn fetch(access: &Access, url: &str) -> Result<Catalogue> {
-    let failed = |error: reqwest::Error| http::no_answer(url, &error);
-    let (client, request) =
-        http::post(access, &format!("{url}{PATH}"))?.timeout(TIMEOUT).build_split();
-    let mut request = request.map_err(failed)?;
-    *request.method_mut() = Method::GET;
-    let answer = client.execute(request).await.map_err(failed)?;
-    match answer.status() {
-        // It is of an earlier release.
-        StatusCode::NOT_FOUND => Ok(Catalogue::default()),
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            Err(CliError::new(ExitClass::Denied, answer.text().await.map_err(failed)?))
-        }
-        _ => {
-            let entries = answer.error_for_status().map_err(failed)?.json::<Vec<Entry>>().await;
-            Ok(Catalogue(entries.map_err(failed)?.into()))
-        }
-    }
+async fn fetch(access: &Access) -> Result<Catalogue> {
+    let url = http::url_for_programs(access, &access.connect().await?).await?;
+    let url = url.ok_or_else(|| CliError::usage(http::NO_HTTP))? + PATH;
+    let request = http::request(Method::GET, &access.tls, &access.token()?, &url)?.timeout(TIMEOUT);
+    let entries = async { request.send().await?.error_for_status()?.json::<Vec<Entry>>().await };
+    Ok(Catalogue(entries.await.map_err(|error| http::no_answer(&url, &error))?.into()))
 }
 
 /// That of the cluster. If none runs, the one that it would have.
@@ -41,10 +28,7 @@ async fn find(global: &Global) -> Result<Catalogue> {
     let mut config = global.config.clone();
     match Access::find(global) {
         Ok((access, _)) if access.is_stopped(global) => config = config.or(access.config),
-        Ok((access, _)) => {
-            let url = http::url_for_programs(&access, &access.connect().await?).await?;
-            return fetch(&access, &url.ok_or_else(|| CliError::usage(http::NO_HTTP))?).await;
-        }
+        Ok((access, _)) => return fetch(&access).await,
         Err(_) => {}
     }
     let config = load_config(&Global { config, ..global.clone() })?;
@@ -96,9 +80,7 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
         output::result(global, &serde_json::json!({ "job": job }), &job);
         return Ok(());
     }
-    let quoted = |words: Vec<String>| {
-        output::cell(&shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default())
-    };
+    let quoted = |word: &str| output::cell(&shlex::try_quote(word).unwrap_or_default());
     let mut lines = vec![format!("{id}: {}\n", output::cell(&entry.description))];
     let (model, marks) = (format!("hf://{}", entry.model), entry.marks().join(", "));
     let facts =
@@ -114,10 +96,9 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
              cluster catalogue {id} --job > job.toml\n  cluster submit job.toml --follow"
         ));
     }
-    let [deploy, send] = entry.commands().map(quoted);
-    lines.push(format!(
-        "\nDeploy it, and send a request to the URL that is printed:\n  {deploy}\n  {send}"
-    ));
+    let commands = entry.commands(quoted).replace('\n', "\n  ");
+    lines
+        .push(format!("\nDeploy it, and send a request to the URL that is printed:\n  {commands}"));
     output::result(global, entry, &lines.join("\n"));
     Ok(())
 }

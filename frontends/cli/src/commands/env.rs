@@ -117,30 +117,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),
         ("PYTHONPATH", paths.to_string_lossy().into_owned()),
     ]);
-    // Elsewhere, the bucket with its scripts may be a stranger's.
-    let catalogue = settings.with_file_name("jumpstart");
-    let has_own = std::env::var_os(jumpstart::FOLDER_VARIABLES[0])
-        .is_some_and(|folder| !Path::new(&folder).with_file_name("sagemaker.yaml").exists());
-    if !is_object(&store.uri) && !has_own {
-        // If the HTTP port does not answer, the SDK cannot work anyway.
-        let entries = super::catalogue::fetch(&access, &url).await.unwrap_or_default();
-        for (name, content) in jumpstart::files(&entries) {
-            let (path, text) = (catalogue.join(name), content.to_string());
-            // Other programs may be reading it.
-            if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
-                make_private_folder(&path.with_file_name(""))?;
-                std::fs::write(&path, text)
-                    .or_usage(format!("cannot write `{}`", path.display()))?;
-            }
-        }
-        let folder = catalogue.to_string_lossy();
-        variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, folder.to_string())));
+    // A folder that an earlier release has written lacks the catalogue. The user's own stays.
+    let folder = std::env::var(jumpstart::FOLDER_VARIABLES[0]).unwrap_or_default();
+    let is_ours =
+        !folder.is_empty() && Path::new(&folder).with_file_name("sagemaker.yaml").exists();
+    if is_ours || (folder.is_empty() && !is_object(&store.uri)) {
+        variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, String::new())));
         variables.push((jumpstart::BUCKET_VARIABLE.0, jumpstart::BUCKET_VARIABLE.1.into()));
-    } else if !has_own && std::env::var_os(jumpstart::FOLDER_VARIABLES[0]).is_some() {
-        eprintln!(
-            "warning: the variables AWS_JUMPSTART_* are those of another cluster, and here they name a bucket that \
-             may be a stranger's: unset them"
-        );
     }
     if args.docker {
         let bin = settings.with_file_name("bin");
