@@ -3,7 +3,7 @@
 //! ```text
 //! blobs/HASH         layers, descriptions and manifests; each has had this hash when it was written
 //! uploads/ID/OFFSET  the chunks of an upload; `start` is empty and says that it has begun
-//! pushes/HASH-NONCE  a manifest that is being pushed, and
+//! pushes/NONCE       a manifest that is being pushed, and
 //! sweeps/NONCE       a deletion that runs; see `sweep.rs`
 //! ```
 
@@ -55,6 +55,14 @@ impl Upload {
 pub(crate) struct Reached {
     pub(crate) all: BTreeSet<String>,
     read: BTreeSet<String>,
+}
+
+impl Reached {
+    /// Adds the blobs of a manifest, and returns the manifests that it names.
+    pub(crate) fn add(&mut self, manifest: &Manifest) -> Vec<String> {
+        self.all.extend(manifest.blobs().map(|blob| blob.digest.clone()));
+        manifest.children().map(|child| child.digest.clone()).collect()
+    }
 }
 
 pub(crate) fn digest_of(content: &[u8]) -> String {
@@ -126,31 +134,21 @@ impl Blobs {
         }
     }
 
-    /// Adds what a manifest names, and the same for the manifests of an index.
-    pub(crate) async fn reach(&self, manifest: Manifest, reached: &mut Reached) -> Result<()> {
-        let mut open = vec![manifest];
-        while let Some(manifest) = open.pop() {
-            reached.all.extend(manifest.blobs().map(|blob| blob.digest.clone()));
-            for child in manifest.manifests.unwrap_or_default() {
-                open.extend(self.visit(child.digest, reached).await?);
+    /// Adds the manifests with these digests, and all that they name.
+    pub(crate) async fn reach(&self, mut open: Vec<String>, reached: &mut Reached) -> Result<()> {
+        while let Some(digest) = open.pop() {
+            reached.all.insert(digest.clone());
+            if !reached.read.contains(&digest)
+                && let Ok(key) = self.key(&digest)
+                && let Some(text) = self.read(&key).await?
+            {
+                reached.read.insert(digest);
+                open.extend(
+                    serde_json::from_slice::<Manifest>(&text).iter().flat_map(|it| reached.add(it)),
+                );
             }
         }
         Ok(())
-    }
-
-    /// Adds a digest, and returns its manifest unless that is missing or was read before.
-    pub(crate) async fn visit(
-        &self,
-        digest: String,
-        reached: &mut Reached,
-    ) -> Result<Option<Manifest>> {
-        reached.all.insert(digest.clone());
-        let Some(key) = self.key(&digest).ok().filter(|_| !reached.read.contains(&digest)) else {
-            return Ok(None);
-        };
-        let Some(text) = self.read(&key).await? else { return Ok(None) };
-        reached.read.insert(digest);
-        Ok(serde_json::from_slice(&text).ok())
     }
 
     pub(crate) async fn begin(&self) -> Result<Upload> {
@@ -164,12 +162,10 @@ impl Blobs {
     }
 
     pub(crate) async fn upload(&self, id: &str) -> Result<Upload> {
+        let unknown = || Error::missing("BLOB_UPLOAD_UNKNOWN", "no such upload: push again");
         let is_id = id.len() == 16 && id.bytes().all(|it| it.is_ascii_hexdigit());
-        let mut chunks =
-            if is_id { self.store.list(&self.folder_of(id)).await? } else { Vec::new() };
-        let unknown = || {
-            Error::missing("BLOB_UPLOAD_UNKNOWN", "there is no such upload: push the image again")
-        };
+        let folder = is_id.then(|| self.folder_of(id)).ok_or_else(unknown)?;
+        let mut chunks = self.store.list(&folder).await?;
         chunks.pop().filter(|last| last.key.ends_with("/start")).ok_or_else(unknown)?;
         Ok(Upload { id: id.to_owned(), chunks })
     }

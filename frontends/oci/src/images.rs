@@ -3,7 +3,7 @@
 use api::caller::{Caller, Role};
 use api::protocol::command::Expected;
 use api::records::DEFAULT_PROJECT;
-use api::spec::image::{MANIFEST_TYPES, Manifest, check_digest, check_tag};
+use api::spec::image::{MANIFEST_TYPES, Manifest, check_tag};
 use bytes::Bytes;
 use client::{ClusterClient, Optional};
 use coordinator_core::kinds::image::{Edit, Image, RepositorySpec, Stored, record_name};
@@ -25,36 +25,35 @@ pub struct Images {
     pub(crate) blobs: Blobs,
 }
 
-/// A manifest.
-pub struct Pushed {
-    /// That of `content`.
-    pub digest: String,
-    /// One of [`MANIFEST_TYPES`].
-    pub media_type: String,
-    /// As it was pushed.
-    pub content: Bytes,
+/// A manifest, as it was pushed.
+pub(crate) struct Pushed {
+    pub(crate) digest: String,
+    pub(crate) media_type: String,
+    pub(crate) content: Bytes,
 }
 
 impl Pushed {
-    /// Reads a manifest. `media_type` counts if it does not name its own.
-    pub fn new(content: Bytes, media_type: &str) -> Result<Self> {
+    /// `media_type` counts if the manifest does not name its own.
+    pub(crate) fn new(content: Bytes, media_type: &str) -> Result<Self> {
         let manifest = parse(&content)?;
-        let usual = MANIFEST_TYPES[usize::from(manifest.manifests.is_some())];
+        let is_index = manifest.manifests.is_some();
         let given = Some(media_type).filter(|it| MANIFEST_TYPES.contains(it));
-        let media_type = manifest.media_type.as_deref().or(given).unwrap_or(usual).to_owned();
-        if !MANIFEST_TYPES.contains(&&*media_type)
-            || manifest.config.is_some() == manifest.manifests.is_some()
-        {
-            let text = "expected the manifest of an image or an index, in the format of the OCI or in Docker's schema 2";
-            return Err(Error::invalid("MANIFEST_INVALID", text));
+        let media_type = manifest.media_type.as_deref().or(given);
+        let media_type = media_type.unwrap_or(MANIFEST_TYPES[usize::from(is_index)]);
+        if !MANIFEST_TYPES.contains(&media_type) || manifest.config.is_some() == is_index {
+            return Err(invalid(
+                "expected an image or an index of the OCI, or of Docker's schema 2",
+            ));
         }
-        Ok(Self { digest: digest_of(&content), media_type, content })
+        Ok(Self { digest: digest_of(&content), media_type: media_type.to_owned(), content })
     }
 }
 
+fn invalid(why: impl std::fmt::Display) -> Error {
+    Error::invalid("MANIFEST_INVALID", format!("the manifest is refused: {why}"))
+}
+
 fn parse(content: &[u8]) -> Result<Manifest> {
-    let invalid =
-        |error| Error::invalid("MANIFEST_INVALID", format!("the manifest cannot be read: {error}"));
     serde_json::from_slice(content).map_err(invalid)
 }
 
@@ -69,17 +68,15 @@ impl Images {
     ) -> Result<Self> {
         let project = project.unwrap_or(pass.rights().project()).to_owned();
         pass.allow(Action::In(role, &project)).await?;
-        let (records, lags) =
-            (pass.records(), || Error::unavailable("this coordinator is catching up"));
+        let records = pass.records();
+        let lags = || Error::unavailable("this coordinator is catching up");
         // A later project of the same name gets another folder.
         let since = match project.as_str() {
             DEFAULT_PROJECT => 0,
             _ => team::read::<team::Project>(&records, &project).ok_or_else(lags)?.created_ms,
         };
-        let folder = format!(
-            "{}/{project}.{since}",
-            keys::images(&Base::of(&records).ok_or_else(lags)?.mark)
-        );
+        let all = keys::images(&Base::of(&records).ok_or_else(lags)?.mark);
+        let folder = format!("{all}/{project}.{since}");
         let client = client.as_caller(Caller { project: project.clone(), ..pass.caller().clone() });
         Ok(Self { client, project, blobs: Blobs { store, folder } })
     }
@@ -88,11 +85,10 @@ impl Images {
         record_name(&self.project, repository).map_err(|why| Error::invalid("NAME_INVALID", why))
     }
 
-    /// All repositories, by their names.
+    /// All repositories.
     pub async fn repositories(&self) -> Result<Vec<RecordOf<Image>>> {
         let mut all = self.client.all::<Image>().await?;
         all.retain(|it| it.project() == self.project);
-        all.sort_by(|one, other| one.spec.repository.cmp(&other.spec.repository));
         Ok(all)
     }
 
@@ -105,15 +101,19 @@ impl Images {
         found.filter(is_meant).ok_or_else(|| Error::missing("NAME_UNKNOWN", text))
     }
 
-    /// Creates a repository, or changes it.
-    pub async fn apply(
-        &self,
-        name: &str,
-        edit: Option<Edit>,
-        expected: Expected,
-    ) -> Result<RecordOf<Image>> {
+    async fn apply(&self, name: &str, edit: Option<Edit>, is: Expected) -> Result<RecordOf<Image>> {
         let spec = RepositorySpec { repository: name.to_owned(), edit };
-        Ok(self.client.apply::<Image>(self.id(name)?, &spec, Default::default(), expected).await?)
+        Ok(self.client.apply::<Image>(self.id(name)?, &spec, Default::default(), is).await?)
+    }
+
+    /// Creates an empty repository.
+    pub async fn create(&self, name: &str) -> Result<RecordOf<Image>> {
+        self.apply(name, None, Expected::Absent).await
+    }
+
+    /// Removes a tag, or the image with a digest.
+    pub async fn remove(&self, name: &str, version: &str) -> Result<RecordOf<Image>> {
+        self.apply(name, Some(Edit::Remove(version.to_owned())), Expected::Any).await
     }
 
     /// Deletes a repository with its images.
@@ -123,31 +123,25 @@ impl Images {
     }
 
     /// The manifest with this tag or digest.
-    pub async fn manifest(&self, repository: &RecordOf<Image>, version: &str) -> Result<Pushed> {
-        let (name, kept) = (&repository.spec.repository, &repository.status);
-        let unknown = || {
-            Error::missing(
-                "MANIFEST_UNKNOWN",
-                format!("image `{name}` has no tag or digest `{version:.80}`"),
-            )
+    pub(crate) async fn manifest(&self, name: &str, version: &str) -> Result<Pushed> {
+        let kept = self.repository(name).await?.status;
+        let unknown = |text: String| Error::missing("MANIFEST_UNKNOWN", text);
+        let (digest, media_type) = match kept.find(version) {
+            Some((digest, image)) => (digest.as_str(), image.media_type.as_str()),
+            None if kept.has_part(version) => (version, ""),
+            None => {
+                return Err(unknown(format!(
+                    "image `{name}` has no tag or digest `{version:.80}`"
+                )));
+            }
         };
-        let found =
-            kept.find(version).map(|(digest, image)| (digest.as_str(), image.media_type.as_str()));
-        let (digest, media_type) =
-            found.or(kept.has_part(version).then_some((version, ""))).ok_or_else(unknown)?;
-        let content =
-            self.blobs.read(&self.blobs.key(digest)?).await?.filter(|it| digest_of(it) == digest);
-        let lost = || {
-            Error::missing(
-                "MANIFEST_UNKNOWN",
-                format!("the manifest {digest} is lost or damaged in the store"),
-            )
-        };
-        Pushed::new(content.ok_or_else(lost)?, media_type)
+        let content = self.blobs.read(&self.blobs.key(digest)?).await?;
+        let lost = || unknown(format!("the manifest {digest} is lost or damaged in the store"));
+        Pushed::new(content.filter(|it| digest_of(it) == digest).ok_or_else(lost)?, media_type)
     }
 
     /// Adds an image whose blobs the project has. `version`: its tag or digest. `hosts`: names of the HTTP ports.
-    pub async fn push(
+    pub(crate) async fn push(
         &self,
         name: &str,
         version: &str,
@@ -156,35 +150,29 @@ impl Images {
     ) -> Result<()> {
         let Pushed { digest, media_type, content } = pushed;
         let tag = Some(version.to_owned()).filter(|it| !it.contains(':'));
-        tag.as_deref()
-            .map(check_tag)
-            .transpose()
-            .map_err(|why| Error::invalid("MANIFEST_INVALID", why))?;
+        tag.as_deref().map(check_tag).transpose().map_err(invalid)?;
         if tag.is_none() && version != digest {
             let text = format!("the manifest has the digest {digest}, expected {version:.80}");
             return Err(Error::invalid("DIGEST_INVALID", text));
         }
         let (blobs, manifest, mut reached) = (&self.blobs, parse(content)?, Reached::default());
-        sweep::announce(blobs, check_digest(digest).unwrap_or_default(), content).await?;
-        blobs.reach(manifest.clone(), &mut reached).await?;
+        sweep::announce(blobs, content).await?;
+        let parts = reached.add(&manifest);
+        blobs.reach(parts.clone(), &mut reached).await?;
         let mut bytes = 0;
         for needed in &reached.all {
             let named = manifest.blobs().find(|blob| blob.digest == *needed);
-            match (blobs.open(needed).await?, named) {
-                (Some(found), Some(named)) if ![0, found.bytes].contains(&named.size) => {
-                    let text = format!(
-                        "the blob {needed} has {} bytes, but the manifest says {}",
-                        found.bytes, named.size
-                    );
-                    return Err(Error::invalid("MANIFEST_INVALID", text));
+            let (found, size) = (blobs.open(needed).await?, named.map_or(0, |it| it.size));
+            match found.map(|it| it.bytes) {
+                Some(found) if ![0, found].contains(&size) => {
+                    return Err(invalid(format!(
+                        "the blob {needed} has {found} bytes, not {size}"
+                    )));
                 }
-                (Some(found), named) => bytes += named.map_or(0, |_| found.bytes),
-                (None, Some(named)) if named.urls.is_some() => {}
-                (None, _) => {
-                    let text = format!(
-                        "project `{}` lacks the blob {needed}: push the image again",
-                        self.project
-                    );
+                Some(found) => bytes += named.map_or(0, |_| found),
+                None if named.is_some_and(|it| it.urls.is_some()) => {}
+                None => {
+                    let text = format!("the project lacks the blob {needed}: push the image again");
                     return Err(Error::invalid("MANIFEST_BLOB_UNKNOWN", text));
                 }
             }
@@ -193,8 +181,7 @@ impl Images {
         if blobs.read(&key).await?.as_ref() != Some(content) {
             blobs.store.put(&key, content.clone()).await?;
         }
-        let (tags, parts) =
-            (tag.into_iter().collect(), manifest.children().map(|it| it.digest.clone()).collect());
+        let tags = tag.into_iter().collect();
         let image = Stored { media_type: media_type.clone(), bytes, pushed_ms: 0, tags, parts };
         let edit = Edit::Put { digest: digest.clone(), image, hosts };
         self.apply(name, Some(edit), Expected::Any).await.map(drop)

@@ -18,7 +18,7 @@ use client::ClusterClient;
 use store::{SigningKeys, Store};
 
 pub use self::error::Error;
-pub use self::images::{Images, Pushed};
+pub use self::images::Images;
 pub use self::sweep::sweep_forever;
 
 /// What the registry needs.

@@ -4,22 +4,21 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use api::caller::{Proof, Role};
-use api::protocol::command::Expected;
-use api::spec::image::{MANIFEST_BYTES_MAX, check_digest, check_repository};
+use api::spec::image::{MANIFEST_BYTES_MAX, check_repository};
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use coordinator_core::full_name::MARK;
-use coordinator_core::kinds::image::Edit;
+use coordinator_core::kinds::image::Repository;
 use coordinator_core::rights::Action;
 use futures::TryStreamExt;
 use gate::Pass;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::blobs::{Upload, blame, content, digest_of};
+use crate::blobs::{Blobs, Upload, blame, content};
 use crate::error::{Error, Result};
 use crate::images::{Images, Pushed};
 use crate::{RegistryOptions, auth};
@@ -54,87 +53,43 @@ async fn route(options: &RegistryOptions, head: &Parts, body: Body) -> Result<Re
     let (name, project) =
         full.rsplit_once(MARK).map_or((full, None), |(name, it)| (name, Some(it)));
     let pass = auth::admit(&options.keys, head, project).await?;
-    match (&head.method, kind, last) {
-        (&Method::GET | &Method::HEAD, "", "") => {
-            pass.allow(Action::Enter).await?;
-            return Ok(axum::Json(json!({})).into_response());
-        }
-        (&Method::POST, "", "_agree") => return agree(options, &pass, body).await,
-        (_, "", _) => {}
-        _ => check_repository(name).map_err(|why| Error::invalid("NAME_INVALID", why))?,
+    let no_route = || {
+        Error::missing("UNSUPPORTED", format!("there is no route {} /v2/{path:.200}", head.method))
+    };
+    if kind.is_empty() {
+        pass.allow(Action::Enter).await?;
+        return path.is_empty().then(|| Json(json!({})).into_response()).ok_or_else(no_route);
     }
+    check_repository(name).map_err(|why| Error::invalid("NAME_INVALID", why))?;
     let role = if head.method.is_safe() { Role::Viewer } else { Role::Member };
     let images = Images::of(&options.client, options.store.clone(), &pass, project, role).await?;
-    let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())
-        .into_owned()
-        .collect();
-    let call = Call { head, query, full, images: &images };
+    let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let call = Call { head, query: query.into_owned().collect(), full, blobs: &images.blobs };
     match (&head.method, kind, last) {
-        (&Method::GET, "", "_catalog") => {
-            let all = images.repositories().await?;
-            Ok(call.page(
-                json!({}),
-                "repositories",
-                all.iter().map(|it| &*it.spec.repository).collect(),
-            ))
-        }
-        (&Method::GET, "tags", "list") => {
-            let found = images.repository(name).await?;
-            Ok(call.page(json!({ "name": full }), "tags", Vec::from_iter(found.status.tags())))
-        }
+        (&Method::GET, "tags", "list") => Ok(call.tags(&images.repository(name).await?.status)),
         (&Method::GET | &Method::HEAD, "manifests", version) => {
-            let found = images.manifest(&images.repository(name).await?, version).await?;
-            Ok(([(header::CONTENT_TYPE, found.media_type), (DIGEST, found.digest)], found.content)
-                .into_response())
+            let Pushed { digest, media_type, content } = images.manifest(name, version).await?;
+            Ok(([(header::CONTENT_TYPE, media_type), (DIGEST, digest)], content).into_response())
         }
         (&Method::PUT, "manifests", version) => {
-            let pushed = Pushed::new(
-                small(body).await?,
-                call.header(header::CONTENT_TYPE).unwrap_or_default(),
-            )?;
+            let pieces = content(body, MANIFEST_BYTES_MAX as u64).try_collect::<Vec<_>>().await;
+            let text = pieces.map_err(blame("MANIFEST_INVALID"))?.concat().into();
+            let pushed = Pushed::new(text, call.header(header::CONTENT_TYPE).unwrap_or_default())?;
             images.push(name, version, &pushed, hosts(options, &pass, head).await).await?;
             Ok(call.created("manifests", &pushed.digest))
         }
         (&Method::DELETE, "manifests", version) => {
-            images.apply(name, Some(Edit::Remove(version.to_owned())), Expected::Any).await?;
-            Ok(StatusCode::ACCEPTED.into_response())
+            images.remove(name, version).await.map(|_| StatusCode::ACCEPTED.into_response())
         }
         (&Method::GET | &Method::HEAD, "blobs", digest) => call.blob(digest).await,
         (&Method::DELETE, "blobs", _) => {
-            let text =
-                "delete the image instead: blobs that no image needs are deleted by themselves";
+            let text = "delete the image instead: its blobs are then deleted by themselves";
             Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", text))
         }
         (&Method::POST, "blobs/uploads", "") => call.begin(body).await,
         (_, "blobs/uploads", id) => call.upload(images.blobs.upload(id).await?, body).await,
-        _ => Err(Error::missing(
-            "UNSUPPORTED",
-            format!("the registry has no route {} /v2/{path:.200}", head.method),
-        )),
+        _ => Err(no_route()),
     }
-}
-
-async fn small(body: Body) -> Result<Bytes> {
-    let pieces = content(body, MANIFEST_BYTES_MAX as u64).try_collect::<Vec<_>>().await;
-    Ok(pieces.map_err(blame("MANIFEST_INVALID"))?.concat().into())
-}
-
-/// Lets the processes of a job run one image of an outside registry. Each sends `DIGEST NAME`, and gets the first such digest.
-async fn agree(options: &RegistryOptions, pass: &Pass, body: Body) -> Result<Response> {
-    let Proof::Job(task) = &pass.caller().proof else {
-        return Err(pass.refuse("", "only the processes of a job send this").into());
-    };
-    let body = small(body).await?;
-    let body = String::from_utf8_lossy(&body);
-    let (digest, name) = body.split_once(' ').unwrap_or_default();
-    check_digest(digest).map_err(|why| Error::invalid("DIGEST_INVALID", why))?;
-    let key = format!(
-        "jobs/{}/files/image-{}",
-        task.workload,
-        digest_of(name.as_bytes()).replace(':', "-")
-    );
-    options.store.put_if_absent(&key, digest.to_owned().into()).await?;
-    Ok(options.store.get_bounded(&key, digest.len() as u64).await?.into_response())
 }
 
 /// The `HOST:PORT` by which jobs can name the registry: as the caller does, and as the coordinators know themselves.
@@ -160,7 +115,7 @@ struct Call<'a> {
     query: BTreeMap<String, String>,
     /// The repository as the path has it.
     full: &'a str,
-    images: &'a Images,
+    blobs: &'a Blobs,
 }
 
 impl Call<'_> {
@@ -168,16 +123,16 @@ impl Call<'_> {
         self.head.headers.get(name)?.to_str().ok()
     }
 
-    /// Adds to an answer those of the sorted names that `n` and `last` ask for.
-    fn page(&self, mut answer: Value, member: &str, mut names: Vec<&str>) -> Response {
+    /// Those that `n` and `last` ask for.
+    fn tags(&self, repository: &Repository) -> Response {
+        let mut names = Vec::from_iter(repository.tags());
         names.retain(|name| self.query.get("last").is_none_or(|last| *name > last.as_str()));
         let count = self.query.get("n").and_then(|it| it.parse().ok()).unwrap_or(usize::MAX);
         let has_more = names.len() > count;
         names.truncate(count);
         let link = |last| format!("<{}?n={count}&last={last}>; rel=\"next\"", self.head.uri.path());
         let link = names.last().filter(|_| has_more).map(|last| [(header::LINK, link(last))]);
-        answer[member] = json!(names);
-        (link, axum::Json(answer)).into_response()
+        (link, Json(json!({ "name": self.full, "tags": names }))).into_response()
     }
 
     fn created(&self, kind: &str, digest: &str) -> Response {
@@ -194,17 +149,14 @@ impl Call<'_> {
     }
 
     async fn blob(&self, digest: &str) -> Result<Response> {
-        let unknown =
-            || Error::missing("BLOB_UNKNOWN", format!("the project has no blob {digest}"));
-        let blob = self.images.blobs.open(digest).await?.ok_or_else(unknown)?;
-        let asked =
-            self.header(header::RANGE).and_then(|it| it.strip_prefix("bytes=")?.split_once('-'));
-        let asked = asked.and_then(|ends| match ends {
-            ("", length) => Some(blob.bytes.saturating_sub(length.parse().ok()?)..blob.bytes),
-            (first, "") => Some(first.parse().ok()?..blob.bytes),
-            (first, last) => Some(
-                first.parse().ok()?..last.parse::<u64>().ok()?.saturating_add(1).min(blob.bytes),
-            ),
+        let unknown = Error::missing("BLOB_UNKNOWN", format!("the project has no blob {digest}"));
+        let blob = self.blobs.open(digest).await?.ok_or(unknown)?;
+        let asked = self.header(header::RANGE).and_then(|it| it.strip_prefix("bytes="));
+        let number = |text: &str| text.parse::<u64>().ok();
+        let asked = asked.and_then(|ends| match ends.split_once('-')? {
+            ("", length) => Some(blob.bytes.saturating_sub(number(length)?)..blob.bytes),
+            (first, "") => Some(number(first)?..blob.bytes),
+            (first, last) => Some(number(first)?..number(last)?.saturating_add(1).min(blob.bytes)),
         });
         if asked.as_ref().is_some_and(|range| range.is_empty()) {
             let text = format!("the range is not in the blob, which has {} bytes", blob.bytes);
@@ -224,7 +176,7 @@ impl Call<'_> {
     }
 
     async fn begin(&self, body: Body) -> Result<Response> {
-        let blobs = &self.images.blobs;
+        let blobs = self.blobs;
         if let Some(digest) = self.query.get("digest") {
             blobs.finish(None, body, digest).await?;
             return Ok(self.created("blobs", digest));
@@ -239,26 +191,26 @@ impl Call<'_> {
     }
 
     async fn upload(&self, upload: Upload, body: Body) -> Result<Response> {
-        let blobs = &self.images.blobs;
+        let blobs = self.blobs;
         let first = self.header(header::CONTENT_RANGE).map(|it| it.trim_start_matches("bytes "));
         if first.is_some_and(|it| it.split('-').next() != Some(upload.bytes().to_string().as_str()))
         {
             let text = format!("expected a chunk that begins at byte {}", upload.bytes());
             return Err(Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", text));
         }
-        match self.head.method {
+        Ok(match self.head.method {
             Method::PATCH => {
-                Ok(self.progress(StatusCode::ACCEPTED, &blobs.append(upload, body).await?))
+                self.progress(StatusCode::ACCEPTED, &blobs.append(upload, body).await?)
             }
             Method::PUT => {
                 let digest = self.query.get("digest").map_or("", String::as_str);
                 blobs.finish(Some(upload), body, digest).await?;
-                Ok(self.created("blobs", digest))
+                self.created("blobs", digest)
             }
             Method::DELETE => {
-                blobs.cancel(&upload).await.map(|()| StatusCode::NO_CONTENT.into_response())
+                blobs.cancel(&upload).await.map(|()| StatusCode::NO_CONTENT)?.into_response()
             }
-            _ => Ok(self.progress(StatusCode::NO_CONTENT, &upload)),
-        }
+            _ => self.progress(StatusCode::NO_CONTENT, &upload),
+        })
     }
 }

@@ -11,15 +11,17 @@ use api::protocol::command::{Command, Recorded};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::KIND_REPLICAS;
 use api::spec::command::KIND_COMMAND;
+use api::spec::image::Manifest;
 use bytes::Bytes;
 use client::ClusterClient;
+use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::image::Image;
 use coordinator_core::moved::Base;
 use serde_json::{Value, json};
 use store::{Store, keys};
 use tokio::time::{sleep, timeout};
 
-use crate::blobs::{Blobs, Reached};
+use crate::blobs::{Blobs, Reached, digest_of};
 use crate::error::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_secs(3600);
@@ -37,16 +39,14 @@ fn is_older(time_ms: u64, age_ms: u64) -> bool {
     api::now_ms().saturating_sub(time_ms) > age_ms
 }
 
-/// When this returns, no sweep deletes what the manifest with this hash names.
-pub(crate) async fn announce(blobs: &Blobs, hash: &str, manifest: &Bytes) -> Result<()> {
+/// When this returns, no sweep deletes what the manifest names.
+pub(crate) async fn announce(blobs: &Blobs, manifest: &Bytes) -> Result<()> {
     let (Blobs { store, folder }, began) = (blobs, tokio::time::Instant::now());
-    store.put(&format!("{folder}/pushes/{hash}-{}", store::nonce()), manifest.clone()).await?;
+    store.put(&format!("{folder}/pushes/{}", store::nonce()), manifest.clone()).await?;
     while store.times(&format!("{folder}/sweeps")).await?.iter().any(|it| !is_older(it.1, MARK_MS))
     {
         if began.elapsed() > SWEEP_WAIT {
-            return Err(Error::unavailable(
-                "old layers are being deleted: push again in five minutes",
-            ));
+            return Err(Error::unavailable("old layers are being deleted: push again later"));
         }
         sleep(POLL).await;
     }
@@ -65,96 +65,68 @@ pub async fn sweep_forever(client: ClusterClient, store: Store) {
 }
 
 async fn sweep(client: &ClusterClient, store: &Store) -> Result<()> {
-    let mut old = store.times(keys::images("").trim_end_matches('/')).await?;
-    old.retain(|(_, time)| is_older(*time, GRACE_MS));
-    if old.is_empty() {
-        return Ok(());
-    }
-    // Another cluster may use the same store.
+    // The folder has the mark, because another cluster may use the same store.
     let list = Command::List { kind: "store".into(), id_prefix: String::new() };
-    let Some(base) = client.execute::<Vec<Recorded<Base>>>(&list).await?.pop() else {
-        return Ok(());
-    };
-    let own = keys::images(&base.record.mark);
+    let bases = client.execute::<Vec<Recorded<Base>>>(&list).await.unwrap_or_default();
+    let Some(own) = bases.first().map(|it| keys::images(&it.record.mark)) else { return Ok(()) };
+    let mut old = store.times(&own).await?;
+    old.retain(|(_, time)| is_older(*time, GRACE_MS));
     let (mut hashes, mut others) = (BTreeMap::<String, BTreeSet<String>>::new(), Vec::new());
     for (key, _) in old {
-        let inside = key.strip_prefix(&own).map(|rest| Vec::from_iter(rest.split('/')));
-        match inside.as_deref() {
-            Some(["", project, "blobs", hash]) => {
-                hashes.entry((*project).to_owned()).or_default().insert(format!("sha256:{hash}"));
+        match key.rsplit_once("/blobs/") {
+            Some((folder, hash)) => {
+                hashes.entry(folder.to_owned()).or_default().insert(format!("sha256:{hash}"));
             }
-            Some(["", ..]) => others.push(key.clone()),
-            _ => {}
+            None => others.push(key),
         }
     }
     store.delete_all(others).await?;
-    for (project, old) in hashes {
-        let blobs = Blobs { store: store.clone(), folder: format!("{own}/{project}") };
+    for (folder, old) in hashes {
+        let blobs = Blobs { store: store.clone(), folder };
         store.remove_empty_folders(&format!("{}/uploads", blobs.folder));
-        sweep_project(client, &blobs, project.split('.').next().unwrap_or_default(), old).await?;
+        sweep_project(client, &blobs, old).await?;
     }
     Ok(())
 }
 
 /// `old`: the digests of its blobs that may go.
-async fn sweep_project(
-    client: &ClusterClient,
-    blobs: &Blobs,
-    project: &str,
-    old: BTreeSet<String>,
-) -> Result<()> {
+async fn sweep_project(client: &ClusterClient, blobs: &Blobs, old: BTreeSet<String>) -> Result<()> {
     let (Blobs { store, folder }, mut used) = (blobs, Reached::default());
     // Most of the reading is done before pushes have to wait.
-    add_used(client, blobs, project, &mut used).await?;
+    add_used(client, blobs, &mut used).await?;
     if old.is_subset(&used.all) {
         return Ok(());
     }
     let mark = format!("{folder}/sweeps/{}", store::nonce());
     store.put(&mark, Bytes::new()).await?;
     let delete = async {
-        add_used(client, blobs, project, &mut used).await?;
+        add_used(client, blobs, &mut used).await?;
         let unused = old.difference(&used.all).filter_map(|digest| blobs.key(digest).ok());
         Ok::<_, Error>(store.delete_all(unused.collect()).await?)
     };
     // After a failure, deletions may still be on their way. So the mark stays until it is too old.
-    timeout(SWEEP_WAIT, delete)
-        .await
-        .map_err(|_| Error::unavailable("the store is too slow"))??;
+    let slow = |_| Error::unavailable("the store is too slow");
+    timeout(SWEEP_WAIT, delete).await.map_err(slow)??;
     Ok(store.delete(&mark).await?)
 }
 
 /// Adds what pushes, images and workloads need.
-async fn add_used(
-    client: &ClusterClient,
-    blobs: &Blobs,
-    project: &str,
-    used: &mut Reached,
-) -> Result<()> {
-    for store::ObjectInfo { key, .. } in
-        blobs.store.list(&format!("{}/pushes", blobs.folder)).await?
-    {
-        if let Some(Ok(manifest)) = blobs.read(&key).await?.map(|it| serde_json::from_slice(&it)) {
-            used.all.extend(key.rsplit('/').next().map(|name| format!("sha256:{name:.64}")));
-            blobs.reach(manifest, used).await?;
-        }
+async fn add_used(client: &ClusterClient, blobs: &Blobs, used: &mut Reached) -> Result<()> {
+    let mut roots = Vec::new();
+    for push in blobs.store.list(&format!("{}/pushes", blobs.folder)).await? {
+        let text = blobs.read(&push.key).await?.unwrap_or_default();
+        used.all.insert(digest_of(&text));
+        roots.extend(serde_json::from_slice::<Manifest>(&text).iter().flat_map(|it| used.add(it)));
     }
-    let repositories =
-        client.all::<Image>().await?.into_iter().filter(|it| it.project() == project);
-    let mut roots = Vec::from_iter(repositories.flat_map(|it| it.status.images.into_keys()));
-    let filter =
-        vec![Condition::new("state", Operator::NotIn, json!(["succeeded", "failed", "stopped"]))];
-    let query = Query {
-        kinds: vec![KIND_COMMAND.into(), KIND_REPLICAS.into()],
-        filter,
-        ..Query::default()
-    };
-    client.query_all::<Value>(query).await?.iter().for_each(|it| add_pins(&it.record, &mut roots));
-    for digest in roots {
-        if let Some(manifest) = blobs.visit(digest, used).await? {
-            blobs.reach(manifest, used).await?;
-        }
-    }
-    Ok(())
+    let is_here = |it: &RecordOf<Image>| blobs.folder.contains(&format!("/{}.", it.project()));
+    let repositories = client.all::<Image>().await?.into_iter().filter(is_here);
+    roots.extend(repositories.flat_map(|it| it.status.images.into_keys()));
+    let ended = json!(["succeeded", "failed", "stopped"]);
+    let filter = vec![Condition::new("state", Operator::NotIn, ended)];
+    let kinds = vec![KIND_COMMAND.into(), KIND_REPLICAS.into()];
+    let workloads = client.query_all::<Value>(Query { kinds, filter, ..Query::default() }).await?;
+    workloads.iter().for_each(|it| add_pins(&it.record, &mut roots));
+    blobs.reach(roots, used).await
 }
 
 /// Adds the digests of the images in the record of a workload.

@@ -3,14 +3,14 @@
 //! Source: the service model `ecr` of botocore.
 
 use api::caller::Role;
-use api::protocol::command::Expected;
 use api::spec::image::Reference;
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use client::Optional;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::image::{self, Edit, Image, Stored};
+use coordinator_core::kinds::image::{self, Image, Stored};
 use gate::Pass;
-use oci::{Images, Pushed};
+use oci::Images;
 use serde_json::{Value, json};
 use store::Identity;
 
@@ -28,7 +28,6 @@ impl From<oci::Error> for ApiError {
         match (code, status) {
             ("NAME_UNKNOWN", _) => Self::new("RepositoryNotFoundException", message),
             ("MANIFEST_UNKNOWN", _) => Self::new("ImageNotFoundException", message),
-            ("MANIFEST_BLOB_UNKNOWN", _) => Self::new("LayersNotFoundException", message),
             (_, StatusCode::CONFLICT) => Self::new("RepositoryAlreadyExistsException", message),
             (_, StatusCode::BAD_REQUEST) => Self::new("InvalidParameterException", message),
             _ => gate::Refused { status, message }.into(),
@@ -42,38 +41,32 @@ pub(crate) async fn answer(call: Call<'_>, pass: &Pass, access_key: &str) -> Res
     if operation == "GetAuthorizationToken" {
         return Ok(token(api, caller, access_key));
     }
-    let reads = ["BatchGet", "Describe", "List"].iter().any(|verb| operation.starts_with(verb));
+    let reads = ["Describe", "List"].iter().any(|verb| operation.starts_with(verb));
     let role = if reads { Role::Viewer } else { Role::Member };
     let images = Images::of(&api.client, api.store()?, pass, None, role).await?;
     let name = text(request, "repositoryName");
     let repository = || images.repository(name);
     match operation {
         "CreateRepository" if text(request, "imageTagMutability").starts_with("IMMUTABLE") => {
-            Err(ApiError::new(
-                "InvalidParameterException",
-                "tags can always be moved here: name an image by its digest",
-            ))
+            let text = "tags can always be moved here: name an image by its digest";
+            Err(ApiError::new("InvalidParameterException", text))
         }
-        "CreateRepository" => Ok(
-            json!({ "repository": described(caller, &images.apply(name, None, Expected::Absent).await?) }),
-        ),
+        "CreateRepository" => {
+            Ok(json!({ "repository": described(caller, &images.create(name).await?) }))
+        }
         "DescribeRepositories" => {
             let names = texts(&request["repositoryNames"]);
             let mut all = if names.is_empty() { images.repositories().await? } else { Vec::new() };
             for name in names {
                 all.push(images.repository(&name).await?);
             }
-            page(
-                request,
-                "repositories",
-                all.iter().map(|it| (it.spec.repository.clone(), described(caller, it))).collect(),
-            )
+            let all = all.iter().map(|it| (it.spec.repository.clone(), described(caller, it)));
+            page(request, "repositories", all.collect())
         }
         "DeleteRepository" => {
             let found = repository().await?;
             if !found.status.images.is_empty() && request["force"] != true {
-                let text =
-                    format!("the repository `{name}` has images: delete them first, or use force");
+                let text = format!("`{name}` has images: delete them first, or use force");
                 return Err(ApiError::new("RepositoryNotEmptyException", text));
             }
             images.delete(name).await?;
@@ -81,64 +74,33 @@ pub(crate) async fn answer(call: Call<'_>, pass: &Pass, access_key: &str) -> Res
         }
         // Notebooks let SageMaker pull. Here, the roles in the project decide that.
         "SetRepositoryPolicy" => {
-            repository().await?;
-            Ok(
-                json!({ "registryId": ACCOUNT, "repositoryName": name, "policyText": request["policyText"] }),
-            )
+            let (_, policy) = (repository().await?, &request["policyText"]);
+            Ok(json!({ "registryId": ACCOUNT, "repositoryName": name, "policyText": policy }))
         }
         "ListImages" | "DescribeImages" => list(call, &repository().await?),
-        "PutImage" => {
-            repository().await?;
-            let pushed = Pushed::new(
-                text(request, "imageManifest").to_owned().into(),
-                text(request, "imageManifestMediaType"),
-            )?;
-            let tag = request["imageTag"].as_str();
-            images
-                .push(
-                    name,
-                    tag.or(request["imageDigest"].as_str()).unwrap_or(&pushed.digest),
-                    &pushed,
-                    Vec::new(),
-                )
-                .await?;
-            Ok(json!({ "image": with_manifest(name, tag, &pushed) }))
-        }
-        "BatchGetImage" | "BatchDeleteImage" => {
+        "BatchDeleteImage" => {
             let (mut found, mut done, mut failures) = (repository().await?, Vec::new(), Vec::new());
             for id in items(&request["imageIds"]) {
-                let (tag, version) = (id["imageTag"].as_str(), version_of(id));
-                match found.status.find(version).map(|(digest, _)| digest.clone()) {
-                    Some(digest) if id["imageDigest"].as_str().is_some_and(|it| it != digest) => {
-                        failures.push(failure(
-                            id,
-                            "ImageTagDoesNotMatchDigest",
-                            "The tag is that of another image",
-                        ));
+                let (code, reason) = match found.status.find(version_of(id)) {
+                    None => ("ImageNotFound", "Requested image not found"),
+                    Some((digest, _))
+                        if id["imageDigest"].as_str().is_some_and(|it| it != digest) =>
+                    {
+                        ("ImageTagDoesNotMatchDigest", "The tag is that of another image")
                     }
-                    None => {
-                        failures.push(failure(id, "ImageNotFound", "Requested image not found"))
+                    Some((digest, _)) => {
+                        done.push(id_of(digest, id["imageTag"].as_str()));
+                        found = images.remove(name, version_of(id)).await?;
+                        continue;
                     }
-                    Some(_) if reads => done.push(with_manifest(
-                        name,
-                        tag,
-                        &images.manifest(&found, version).await?,
-                    )),
-                    Some(digest) => {
-                        found = images
-                            .apply(name, Some(Edit::Remove(version.to_owned())), Expected::Any)
-                            .await?;
-                        done.push(id_of(&digest, tag));
-                    }
-                }
+                };
+                failures
+                    .push(json!({ "imageId": id, "failureCode": code, "failureReason": reason }));
             }
-            let member = if reads { "images" } else { "imageIds" };
-            Ok(json!({ member: done, "failures": failures }))
+            Ok(json!({ "imageIds": done, "failures": failures }))
         }
         _ => {
-            let text = format!(
-                "the operation `{operation:.80}` of ECR is not available here; see docs/reference/images.md"
-            );
+            let text = format!("ECR lacks `{operation:.80}` here; see docs/reference/images.md");
             Err(ApiError::new("UnknownOperationException", text))
         }
     }
@@ -173,17 +135,6 @@ fn id_of(digest: &str, tag: Option<&str>) -> Value {
     present(json!({ "imageDigest": digest, "imageTag": tag })).into()
 }
 
-fn failure(id: &Value, code: &str, reason: &str) -> Value {
-    json!({ "imageId": id, "failureCode": code, "failureReason": reason })
-}
-
-fn with_manifest(name: &str, tag: Option<&str>, pushed: &Pushed) -> Value {
-    json!({
-        "registryId": ACCOUNT, "repositoryName": name, "imageId": id_of(&pushed.digest, tag),
-        "imageManifest": String::from_utf8_lossy(&pushed.content), "imageManifestMediaType": pushed.media_type,
-    })
-}
-
 fn list(Call { operation, request, .. }: Call<'_>, record: &RecordOf<Image>) -> Result<Value> {
     let (name, kept) = (&record.spec.repository, &record.status);
     let named = items(&request["imageIds"]).iter().map(version_of).map(|version| {
@@ -196,11 +147,8 @@ fn list(Call { operation, request, .. }: Call<'_>, record: &RecordOf<Image>) -> 
     all.retain(|(_, image)| request["filter"]["tagStatus"] != unwanted(image));
     if operation == "ListImages" {
         let ids = all.into_iter().flat_map(|(digest, image)| {
-            let tags = image
-                .tags
-                .iter()
-                .map(|tag| Some(tag.as_str()))
-                .chain(image.tags.is_empty().then_some(None));
+            let tags = image.tags.iter().map(|tag| Some(tag.as_str()));
+            let tags = tags.chain(image.tags.is_empty().then_some(None));
             tags.map(move |tag| (format!("{digest} {tag:?}"), id_of(digest, tag)))
         });
         return page(request, "imageIds", ids.collect());
@@ -234,24 +182,22 @@ pub(crate) async fn prefer_kept(api: &Api, request: &mut Value) -> Result<()> {
                 if ["Image", "ImageUri", "TrainingImage"].contains(&key)
                     && images::is_replaced(&api.options, name) =>
             {
-                let Some(read) = Reference::parse(name).ok().filter(Reference::is_of_cluster)
-                else {
-                    continue;
-                };
-                let project = api.client.whoami().await?.project().to_owned();
-                let id =
-                    image::record_name(&project, &read.repository).map_err(ApiError::validation)?;
-                let found =
-                    client::Optional::optional(api.client.record::<Image>(id.as_str()).await)?;
-                if let Some((digest, _)) =
-                    found.as_ref().and_then(|it| it.status.find(read.version()))
-                {
-                    *name =
-                        Reference { tag: None, digest: Some(digest.clone()), ..read }.to_string();
-                }
+                *name = kept(api, name).await?.unwrap_or_else(|| name.clone());
             }
             _ => {}
         }
     }
     Ok(())
+}
+
+/// The name with the digest in place of the tag, if the project keeps such an image.
+async fn kept(api: &Api, name: &str) -> Result<Option<String>> {
+    let Some(read) = Reference::parse(name).ok().filter(Reference::is_of_cluster) else {
+        return Ok(None);
+    };
+    let project = api.client.whoami().await?.project().to_owned();
+    let id = image::record_name(&project, &read.repository).map_err(ApiError::validation)?;
+    let found = api.client.record::<Image>(id.as_str()).await.optional()?;
+    let digest = found.and_then(|it| Some(it.status.find(read.version())?.0.clone()));
+    Ok(digest.map(|it| Reference { tag: None, digest: Some(it), ..read }.to_string()))
 }

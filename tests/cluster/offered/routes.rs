@@ -106,8 +106,8 @@ const AWS: [(&str, &str); 9] = [
     ),
     (
         "ecr",
-        "BatchDeleteImage BatchGetImage CreateRepository DeleteRepository DescribeImages DescribeRepositories \
-         GetAuthorizationToken ListImages PutImage SetRepositoryPolicy",
+        "BatchDeleteImage CreateRepository DeleteRepository DescribeImages DescribeRepositories \
+         GetAuthorizationToken ListImages SetRepositoryPolicy",
     ),
     ("sns", "CreateTopic DeleteTopic"),
     ("sts", "GetCallerIdentity"),

@@ -1,9 +1,8 @@
 //! The files of container images. Each host unpacks an image once.
 //!
 //! A name means an image that the project keeps, or else one that podman or docker have on this host, or else one of a
-//! registry. An image can also be a file: what `podman save` and `docker save` write,
-//! or an OCI image layout. Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image
-//! specification v1.2.
+//! registry. An image can also be a file: what `podman save` and `docker save` write, or an OCI image layout.
+//! Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image specification v1.2.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
@@ -14,7 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
-use api::spec::image::{Descriptor, Manifest, Platform, Reference, check_digest};
+use api::spec::image::{ACCOUNT, Descriptor, Manifest, Platform, Reference};
 use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -50,14 +49,9 @@ pub(crate) struct Image {
     /// Asks its registry for a newer one.
     pub(crate) is_fresh: bool,
     /// That of its manifest, if its project keeps it.
-    #[serde(default)]
     pub(crate) digest: Option<String>,
     /// Absent outside of a cluster.
-    #[serde(default)]
     pub(crate) registry: Option<OwnRegistry>,
-    /// The model that it serves, if any. Replicas can change their model, and then look the name up again.
-    #[serde(default)]
-    pub(crate) model_key: String,
 }
 
 /// An image on this host.
@@ -104,11 +98,6 @@ impl Image {
             let inner = error.get_ref().and_then(|inner| inner.source());
             problem(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
         };
-        let unpack = |path: &Path, folder: &Path| {
-            Blobs::open(path)
-                .and_then(|it| it.unpack(&it.find()?, &self.name, folder))
-                .map_err(failed)
-        };
         let always = |_: &Path| true;
         let hold = |blobs: Blobs, found: Found| {
             let unpack = |folder: &Path| blobs.unpack(&found, &self.name, folder).map_err(failed);
@@ -120,28 +109,30 @@ impl Image {
                 let archive = folder.join("image.tar");
                 let mut save = Command::new(tool);
                 save.args(["save", "--output"]).arg(&archive).arg(&id);
-                let unpacked = run(save).map_err(problem).and_then(|()| unpack(&archive, folder));
+                run(save).map_err(problem)?;
+                let unpacked =
+                    Blobs::open(&archive).and_then(|it| it.unpack(&it.find()?, &self.name, folder));
                 let _ = fs::remove_file(&archive);
-                unpacked
+                unpacked.map_err(failed)
             })
         };
         let folder = if self.name.starts_with(['.', '/']) {
             let blobs = Blobs::open(Path::new(&self.name)).map_err(failed)?;
             let found = blobs.find().map_err(failed)?;
             hold(blobs, found)?
-        } else if let Some(here) = self.digest.is_none().then(|| in_tool(&self.name)).flatten() {
-            of_tool(if self.is_fresh { self.pull_with_tool().map_err(problem)? } else { here })?
+        } else if self.digest.is_none()
+            && let Some(here) = TOOLS.into_iter().find_map(|tool| id_in(tool, &self.name))
+            && let Some(here) = if self.is_fresh { self.pull_with_tool() } else { Some(here) }
+        {
+            of_tool(here)?
         } else {
-            match self.find_in_registry() {
+            let is_kept =
+                self.digest.is_some() || self.name.starts_with(&format!("{ACCOUNT}.dkr."));
+            match self.find_in_registry(is_kept) {
                 Ok((registry, found)) => hold(Blobs::Registry(registry), found)?,
+                Err(error) if is_kept || error.kind() == InvalidData => return Err(failed(error)),
                 // They may know a mirror, or a program that has the password.
-                Err(error)
-                    if self.digest.is_none()
-                        && ![NotFound, InvalidData].contains(&error.kind()) =>
-                {
-                    of_tool(self.pull_with_tool().map_err(|_| failed(error))?)?
-                }
-                Err(error) => return Err(failed(error)),
+                Err(error) => of_tool(self.pull_with_tool().ok_or_else(|| failed(error))?)?,
             }
         };
         let path = folder.join(CONFIG);
@@ -151,45 +142,22 @@ impl Image {
         Ok(Unpacked { files: folder.join(FILES), config, id: digest_of(&text) })
     }
 
-    fn find_in_registry(&self) -> io::Result<(Registry, Found)> {
-        let refused = |why: String| io::Error::new(NotFound, why);
-        let (name, cache) = (Reference::parse(&self.name).map_err(refused)?, &self.cache.0);
-        let own = self.registry.as_ref().map(|own| Registry::own(own, &name, cache)).transpose()?;
-        let may_ask =
-            || if self.digest.is_some() { Ok(()) } else { self.check_outside().map_err(refused) };
-        let (registry, digest) = match (&self.digest, own) {
-            (Some(digest), Some(own)) => (own, digest.clone()),
-            (pinned, _) if pinned.is_some() || name.host.is_some() && name.is_of_cluster() => {
-                return Err(refused(NOT_KEPT.into()));
-            }
-            (_, own) => {
-                let registry = Registry::outside(&name, cache)?;
-                let found =
-                    registry.manifest(name.version(), self.is_fresh, may_ask).map_err(|error| {
-                        match name.host {
-                            None => {
-                                io::Error::new(error.kind(), format!("{NOT_KEPT}, and {error}"))
-                            }
-                            Some(_) => error,
-                        }
-                    });
-                let mut digest = digest_of(&found?);
-                if let Some(own) = own.filter(|_| name.digest.is_none()) {
-                    match own.agree(&format!("{} {}", self.name, self.model_key), &digest) {
-                        Ok(agreed) => digest = agreed,
-                        Err(error) => eprintln!(
-                            "cluster: other processes may get another image for {name}: {error}"
-                        ),
-                    }
-                }
-                (registry, digest)
-            }
-        };
-        let read = |digest: &str| {
-            check_digest(digest).map_err(io::Error::other)?;
-            registry.manifest(digest, false, may_ask)
-        };
-        let (config, layers) = choose(&read(&digest)?, read)?;
+    /// `is_kept`: only the cluster can have it.
+    fn find_in_registry(&self, is_kept: bool) -> io::Result<(Registry, Found)> {
+        let name = Reference::parse(&self.name).map_err(io::Error::other)?;
+        let own = self.registry.as_ref().filter(|_| self.digest.is_some());
+        if is_kept && own.is_none() {
+            return Err(io::Error::other(NOT_KEPT));
+        }
+        let mut registry = Registry::new(&name, own, &self.cache.0)?;
+        registry.forbidden = self.check_outside().err().filter(|_| !is_kept);
+        let first =
+            registry.manifest(self.digest.as_deref().unwrap_or(name.version()), self.is_fresh);
+        let first = first.map_err(|error| match is_kept || name.host.is_some() {
+            true => error,
+            false => io::Error::new(error.kind(), format!("{NOT_KEPT}, and {error}")),
+        });
+        let (config, layers) = choose(&first?, |digest| registry.manifest(digest, false))?;
         let config = registry.config(&config.digest)?;
         Ok((registry, Found { config, layers }))
     }
@@ -203,33 +171,20 @@ impl Image {
     }
 
     /// The tool that has got the image from its registry, and the image's id.
-    fn pull_with_tool(&self) -> Result<(&'static str, String), String> {
-        self.check_outside()?;
-        let (name, mut problem) = (full_name(&self.name), None);
-        for tool in TOOLS {
-            if Command::new(tool).arg("--version").output().is_err() {
-                continue;
-            }
+    fn pull_with_tool(&self) -> Option<(&'static str, String)> {
+        self.check_outside().ok()?;
+        let name = full_name(&self.name);
+        let is_there = |tool: &&str| Command::new(tool).arg("--version").output().is_ok();
+        TOOLS.into_iter().filter(is_there).find_map(|tool| {
             eprintln!("cluster: getting the image {name} with {tool}");
             let mut pull = Command::new(tool);
             pull.args(["pull", &name]);
-            match run(pull) {
-                Ok(()) => {
-                    return id_in(tool, &name)
-                        .ok_or(format!("`{tool} pull` succeeded, but the image was not found"));
-                }
-                Err(last) => drop(problem.get_or_insert(last)),
-            }
-        }
-        Err(problem.unwrap_or_default())
+            run(pull).ok().and_then(|()| id_in(tool, &name))
+        })
     }
 }
 
 /// The tool that has an image on this host, and the image's id.
-fn in_tool(name: &str) -> Option<(&'static str, String)> {
-    TOOLS.into_iter().find_map(|tool| id_in(tool, name))
-}
-
 fn id_in(tool: &'static str, name: &str) -> Option<(&'static str, String)> {
     let mut inspect = Command::new(tool);
     inspect.args(["image", "inspect", "--format", "{{.Id}}", name]);
@@ -339,7 +294,8 @@ impl Blobs {
             || io::Error::other(format!("not a container image: `{}` is missing", name.display()));
         match self {
             Self::Registry(registry) => {
-                Ok(Box::new(registry.layer(&name.to_string_lossy(), bytes)?))
+                let bytes_max = if bytes == 0 { u64::MAX } else { bytes };
+                Ok(Box::new(registry.download("blobs", &name.to_string_lossy(), bytes_max)?))
             }
             Self::Folder(folder) => match File::open(folder.join(name)) {
                 Err(error) if error.kind() == NotFound => Err(missing()),

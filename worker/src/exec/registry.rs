@@ -3,15 +3,16 @@
 //! Sources: the OCI distribution specification, Docker's "Token Authentication Specification", and containers-auth.json(5).
 
 use std::cell::RefCell;
+use std::error::Error as _;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::spec::image::{MANIFEST_TYPES, Reference, check_digest};
+use api::spec::image::{MANIFEST_TYPES, Reference, check_digest, check_tag};
 use regex::Regex;
 use reqwest::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
-use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
+use reqwest::{Client, Response, StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -22,13 +23,14 @@ const DOCKER_HUB: &str = "docker.io";
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
 const CONNECT_WAIT: Duration = Duration::from_secs(15);
 const READ_WAIT: Duration = Duration::from_secs(60);
-/// Attempts at a download. The cluster gets more, because it may be electing a leader.
-const ATTEMPTS: u32 = 3;
-const OWN_ATTEMPTS: u32 = 7;
+/// Of a download. The cluster gets more, because it may be electing a leader.
+const RETRIES: u32 = 2;
+const OWN_RETRIES: u32 = 6;
 /// It doubles with each attempt.
 const PAUSE: Duration = Duration::from_millis(250);
 /// The kind of the errors that may pass.
 const PASSING: ErrorKind = ErrorKind::ConnectionAborted;
+const LOG_IN: &str = "; check the name, or log in on this host with `podman login` or its like";
 
 /// How a task reaches the cluster's registry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,285 +48,218 @@ pub(super) struct Registry {
     client: Client,
     /// For messages.
     host: String,
-    /// Such as `https://host/v2/`.
+    /// Such as `https://host`.
     url: String,
     repository: String,
     is_own: bool,
-    /// The user and the password, in Base64.
-    login: Option<String>,
     authorization: RefCell<Option<String>>,
     /// The host's images. Its subfolder `documents` keeps the manifests and descriptions that were read.
     cache: PathBuf,
+    /// Why no request may be sent.
+    pub(super) forbidden: Option<String>,
 }
 
 pub(super) fn digest_of(content: &[u8]) -> String {
     format!("sha256:{}", api::hex(Sha256::digest(content)))
 }
 
-fn is_loopback(url: &Url) -> bool {
-    url.host_str().is_some_and(api::outside::is_loopback)
+fn is_loopback(url: &str) -> bool {
+    Url::parse(url).is_ok_and(|url| url.host_str().is_some_and(api::outside::is_loopback))
 }
 
 impl Registry {
-    pub(super) fn own(own: &OwnRegistry, name: &Reference, cache: &Path) -> io::Result<Self> {
-        let client = Client::builder().no_proxy().tls_certs_only([]);
-        Ok(Self {
-            is_own: true,
-            authorization: Some(format!("Bearer {}", own.key)).into(),
-            ..Self::new(client, "the cluster", &own.url, name.repository.clone(), cache)?
-        })
-    }
-
-    /// Without a registry in the name, it is Docker Hub.
-    pub(super) fn outside(name: &Reference, cache: &Path) -> io::Result<Self> {
-        let host = name.host.as_deref().filter(|it| *it != "index.docker.io").unwrap_or(DOCKER_HUB);
+    /// The cluster's if there is `own`, or else that in the name, or else Docker Hub.
+    pub(super) fn new(
+        name: &Reference,
+        own: Option<&OwnRegistry>,
+        cache: &Path,
+    ) -> io::Result<Self> {
+        let named = name.host.as_deref().filter(|it| ![DOCKER_HUB, "index.docker.io"].contains(it));
+        let (host, url) = match (own, named) {
+            (Some(own), _) => ("the cluster", own.url.clone()),
+            (None, Some(host)) => (host, format!("https://{host}")),
+            (None, None) => (DOCKER_HUB, "https://registry-1.docker.io".to_owned()),
+        };
         let is_official = host == DOCKER_HUB && !name.repository.contains('/');
-        let repository =
-            format!("{}{}", if is_official { "library/" } else { "" }, name.repository);
-        let url =
-            format!("https://{}", if host == DOCKER_HUB { "registry-1.docker.io" } else { host });
-        let is_local = Url::parse(&url).is_ok_and(|url| is_loopback(&url));
-        let client = if is_local { Client::builder().no_proxy() } else { Client::builder() };
-        let login = login(&auth_files(), host, &repository);
-        let mut registry = Self { login, ..Self::new(client, host, &url, repository, cache)? };
+        let prefix = if is_official { "library/" } else { "" };
+        let client = Client::builder().connect_timeout(CONNECT_WAIT).read_timeout(READ_WAIT);
+        let client = match own {
+            Some(_) => client.no_proxy().tls_certs_only([]),
+            None if is_loopback(&url) => client.no_proxy(),
+            None => client,
+        };
+        let mut registry = Self {
+            runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+            client: client.user_agent("cohort").build().map_err(io::Error::other)?,
+            host: host.to_owned(),
+            url: url.clone(),
+            repository: format!("{prefix}{}", name.repository),
+            is_own: own.is_some(),
+            authorization: own.map(|own| format!("Bearer {}", own.key)).into(),
+            cache: cache.to_owned(),
+            forbidden: None,
+        };
         // As for Docker, one on this machine needs no TLS.
-        if is_local
-            && registry.runtime.block_on(registry.send(registry.client.get(&registry.url))).is_err()
-        {
-            registry.url = registry.url.replacen("https", "http", 1);
+        if own.is_none() && is_loopback(&url) && registry.send(&format!("{url}/v2/")).is_err() {
+            registry.url = format!("http://{host}");
         }
         Ok(registry)
     }
 
-    fn new(
-        client: reqwest::ClientBuilder,
-        host: &str,
-        url: &str,
-        repository: String,
-        cache: &Path,
-    ) -> io::Result<Self> {
-        let client =
-            client.connect_timeout(CONNECT_WAIT).read_timeout(READ_WAIT).user_agent("cohort");
-        Ok(Self {
-            runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
-            client: client.build().map_err(io::Error::other)?,
-            host: host.to_owned(),
-            url: format!("{url}/v2/"),
-            repository,
-            is_own: false,
-            login: None,
-            authorization: RefCell::default(),
-            cache: cache.to_owned(),
-        })
-    }
-
-    /// The digest that all processes of this task's workload use for a name: the first that one of them has `found`.
-    pub(super) fn agree(&self, name: &str, found: &str) -> io::Result<String> {
-        let request =
-            || self.client.post(format!("{}_agree", self.url)).body(format!("{found} {name}"));
-        io::read_to_string(self.download(&request, None, DOCUMENT_BYTES_MAX)?)
-    }
-
-    /// The manifest with a tag or a digest. The host remembers it, unless `is_fresh`. `may_ask` can forbid the request.
-    pub(super) fn manifest(
-        &self,
-        version: &str,
-        is_fresh: bool,
-        may_ask: impl Fn() -> io::Result<()>,
-    ) -> io::Result<Vec<u8>> {
+    /// The manifest with a tag or a digest. The host remembers it, unless `is_fresh`.
+    pub(super) fn manifest(&self, version: &str, is_fresh: bool) -> io::Result<Vec<u8>> {
         // The cluster keeps it as a blob for a workload that runs, also if the image is deleted.
-        self.document(if self.is_own { "blobs" } else { "manifests" }, version, is_fresh, &may_ask)
+        self.document(if self.is_own { "blobs" } else { "manifests" }, version, is_fresh)
     }
 
     /// The description of an image.
     pub(super) fn config(&self, digest: &str) -> io::Result<Vec<u8>> {
-        check_digest(digest).map_err(io::Error::other)?;
-        self.document("blobs", digest, false, &|| Ok(()))
+        self.document("blobs", digest, false)
     }
 
-    /// A layer, in a file without a name.
-    pub(super) fn layer(&self, digest: &str, bytes: u64) -> io::Result<File> {
-        check_digest(digest).map_err(io::Error::other)?;
-        self.download(
-            &|| self.get("blobs", digest),
-            Some(digest),
-            if bytes == 0 { u64::MAX } else { bytes },
-        )
-    }
-
-    fn get(&self, kind: &str, version: &str) -> RequestBuilder {
-        let url = format!("{}{}/{kind}/{version}", self.url, self.repository);
-        self.client.get(url).header(ACCEPT, MANIFEST_TYPES.join(", "))
-    }
-
-    fn document(
-        &self,
-        kind: &str,
-        version: &str,
-        is_fresh: bool,
-        may_ask: &dyn Fn() -> io::Result<()>,
-    ) -> io::Result<Vec<u8>> {
+    fn document(&self, kind: &str, version: &str, is_fresh: bool) -> io::Result<Vec<u8>> {
+        let name = format!("{} {} {version}", self.host, self.repository);
         let folder = self.cache.join("documents");
-        let path = |version: &str| {
-            folder.join(api::hex(Sha256::digest(format!(
-                "{} {} {version}",
-                self.host, self.repository
-            ))))
+        let path = folder.join(api::hex(Sha256::digest(name)));
+        let is_right = |known: &Vec<u8>| match version.contains(':') {
+            true => digest_of(known) == version,
+            false => !is_fresh && !known.is_empty(),
         };
-        let digest = Some(version).filter(|it| it.contains(':'));
-        let is_right = |known: &Vec<u8>| {
-            digest.map_or(!is_fresh && !known.is_empty(), |it| digest_of(known) == it)
-        };
-        if let Some(known) = fs::read(path(version)).ok().filter(is_right) {
+        if let Some(known) = fs::read(&path).ok().filter(is_right) {
             return Ok(known);
         }
-        may_ask()?;
-        let text = io::read_to_string(self.download(
-            &|| self.get(kind, version),
-            digest,
-            DOCUMENT_BYTES_MAX,
-        )?)?;
-        // A proxy may have answered with a page.
-        serde_json::from_str::<Value>(&text).map_err(|_| {
-            io::Error::other(format!("{} has sent no JSON for `{version}`", self.host))
-        })?;
         fs::create_dir_all(&folder)?;
-        for name in [digest_of(text.as_bytes()).as_str(), version] {
-            let mut file = tempfile::NamedTempFile::new_in(&folder)?;
-            file.write_all(text.as_bytes())?;
-            file.persist(path(name))?;
+        let file = self.download(kind, version, DOCUMENT_BYTES_MAX)?;
+        // A proxy may have answered with a page.
+        if json_in(&file).is_null() {
+            return Err(io::Error::other(format!(
+                "{} has sent no JSON for `{version}`",
+                self.host
+            )));
         }
-        Ok(text.into_bytes())
+        let mut kept = tempfile::NamedTempFile::new_in(&folder)?;
+        (&file).rewind()?;
+        io::copy(&mut &file, &mut kept)?;
+        kept.persist(&path)?;
+        fs::read(path)
     }
 
-    fn download(
-        &self,
-        request: &dyn Fn() -> RequestBuilder,
-        digest: Option<&str>,
-        bytes_max: u64,
-    ) -> io::Result<File> {
-        fs::create_dir_all(&self.cache)?;
-        let attempt = async || {
-            let (mut answer, mut file) =
-                (self.answer(request).await?, tempfile::tempfile_in(&self.cache)?);
-            let (mut hash, mut bytes, host) = (Sha256::new(), 0, &self.host);
-            let wrong = |text: String| {
-                io::Error::new(ErrorKind::InvalidData, format!("{host} has sent {text}"))
-            };
-            while let Some(piece) = answer.chunk().await.map_err(|error| self.lost(&error))? {
-                bytes += piece.len() as u64;
-                if bytes > bytes_max {
-                    return Err(wrong(format!(
-                        "more than the {bytes_max} bytes that were expected"
-                    )));
-                }
-                hash.update(&piece);
-                file.write_all(&piece)?;
+    /// A blob or a manifest, in a file without a name. `version`: its digest, or the tag of a manifest.
+    pub(super) fn download(&self, kind: &str, version: &str, bytes_max: u64) -> io::Result<File> {
+        let is_tag = kind == "manifests" && check_tag(version).is_ok();
+        if !is_tag {
+            check_digest(version).map_err(io::Error::other)?;
+        }
+        let url = format!("{}/v2/{}/{kind}/{version}", self.url, self.repository);
+        let attempt = || {
+            let mut answer = self.send(&url)?;
+            if answer.status() == StatusCode::UNAUTHORIZED && !self.is_own {
+                self.log_in(&answer)?;
+                answer = self.send(&url)?;
             }
-            let found = format!("sha256:{}", api::hex(hash.finalize()));
-            match digest.filter(|expected| *expected != found) {
-                Some(expected) => Err(wrong(format!(
-                    "data with the digest {found}, expected {expected}: they are damaged there"
-                ))),
-                None => file.rewind().map(|()| file),
+            self.save(self.accepted(answer)?, bytes_max)
+        };
+        let mut pauses =
+            (0..if self.is_own { OWN_RETRIES } else { RETRIES }).map(|it| PAUSE * (1 << it));
+        let (file, found) = loop {
+            match (attempt(), pauses.next()) {
+                (Err(error), Some(pause)) if error.kind() == PASSING => std::thread::sleep(pause),
+                (ended, _) => break ended?,
             }
         };
-        let attempts = if self.is_own { OWN_ATTEMPTS } else { ATTEMPTS };
-        for failed in 1..attempts {
-            match self.runtime.block_on(attempt()) {
-                Err(error) if error.kind() == PASSING => {
-                    std::thread::sleep(PAUSE * (1 << failed) / 2)
-                }
-                ended => return ended,
+        match is_tag || found == version {
+            true => Ok(file),
+            false => Err(self.damaged(&format!("the digest {found}, expected {version}"))),
+        }
+    }
+
+    /// The body of an answer, and its digest.
+    fn save(&self, mut answer: Response, bytes_max: u64) -> io::Result<(File, String)> {
+        let (mut file, mut hash) = (tempfile::tempfile_in(&self.cache)?, Sha256::new());
+        while let Some(piece) = self.wait(answer.chunk())? {
+            hash.update(&piece);
+            file.write_all(&piece)?;
+            if file.stream_position()? > bytes_max {
+                return Err(self.damaged(&format!("more than the expected {bytes_max} bytes")));
             }
         }
-        self.runtime.block_on(attempt())
+        file.rewind()?;
+        Ok((file, format!("sha256:{}", api::hex(hash.finalize()))))
     }
 
-    fn lost(&self, error: &(dyn std::error::Error + 'static)) -> io::Error {
-        let cause =
-            std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-        io::Error::new(PASSING, format!("no answer from {}: {cause}", self.host))
+    fn damaged(&self, found: &str) -> io::Error {
+        let text = format!("{} has sent data with {found}: they are damaged there", self.host);
+        io::Error::new(ErrorKind::InvalidData, text)
     }
 
-    async fn send(&self, mut request: RequestBuilder) -> io::Result<Response> {
+    fn wait<T>(&self, work: impl Future<Output = reqwest::Result<T>>) -> io::Result<T> {
+        self.runtime.block_on(work).map_err(|error| {
+            let causes = std::iter::successors(error.source(), |&cause| cause.source());
+            let cause = causes.last().unwrap_or(&error);
+            io::Error::new(PASSING, format!("no answer from {}: {cause}", self.host))
+        })
+    }
+
+    fn send(&self, url: &str) -> io::Result<Response> {
+        if let Some(why) = &self.forbidden {
+            return Err(io::Error::other(why.clone()));
+        }
+        let mut request = self.client.get(url).header(ACCEPT, MANIFEST_TYPES.join(", "));
         // reqwest leaves it out after a redirect to another host.
         if let Some(shown) = self.authorization.borrow().clone() {
             request = request.header(AUTHORIZATION, shown);
         }
-        request.send().await.map_err(|error| self.lost(&error))
+        // Its timers need the runtime.
+        let _inside = self.runtime.enter();
+        self.wait(request.send())
     }
 
-    /// An answer that is a success. It logs in if the registry asks for that.
-    async fn answer(&self, request: &dyn Fn() -> RequestBuilder) -> io::Result<Response> {
-        let mut answer = self.send(request()).await?;
-        if answer.status() == StatusCode::UNAUTHORIZED && !self.is_own {
-            let challenge = answer.headers().get(WWW_AUTHENTICATE).and_then(|it| it.to_str().ok());
-            self.log_in(challenge.unwrap_or_default()).await?;
-            answer = self.send(request()).await?;
-        }
-        self.accepted(answer).await
-    }
-
-    async fn accepted(&self, mut answer: Response) -> io::Result<Response> {
+    fn accepted(&self, answer: Response) -> io::Result<Response> {
         let status = answer.status();
-        if status.is_success() {
-            return Ok(answer);
-        }
-        let start = answer.chunk().await.ok().flatten().unwrap_or_default();
-        let told = serde_json::from_slice::<Value>(&start).unwrap_or_default();
-        let told = told["errors"][0]["message"]
-            .as_str()
-            .map(|it| format!(" ({:.200})", it.replace(char::is_control, " ")));
-        let (kind, remedy) = match status.as_u16() {
-            404 if self.is_own => {
-                (ErrorKind::NotFound, "; the image was deleted, so start a new run")
-            }
-            404 => (ErrorKind::NotFound, "; check the name and the tag"),
-            401 | 403 if !self.is_own => (
-                ErrorKind::PermissionDenied,
-                "; check the name, or log in on this host with `podman login` or its like",
-            ),
-            408 | 429 | 500.. => (PASSING, ""),
+        let (kind, remedy) = match (status.as_u16(), self.is_own) {
+            (200..300, _) => return Ok(answer),
+            (404, true) => (ErrorKind::Other, "; the image was deleted, so start a new run"),
+            (404, false) => (ErrorKind::Other, "; check the name and the tag"),
+            (401 | 403, false) => (ErrorKind::Other, LOG_IN),
+            (408 | 429 | 500.., _) => (PASSING, ""),
             _ => (ErrorKind::Other, ""),
         };
-        Err(io::Error::new(
-            kind,
-            format!("{} answers {status}{}{remedy}", self.host, told.unwrap_or_default()),
-        ))
+        let told =
+            self.save(answer, DOCUMENT_BYTES_MAX).map(|it| json_in(&it.0)).unwrap_or_default();
+        let told =
+            told["errors"][0]["message"].as_str().map(|it| it.replace(char::is_control, " "));
+        let told = told.map(|it| format!(" ({it:.200})")).unwrap_or_default();
+        Err(io::Error::new(kind, format!("{} answers {status}{told}{remedy}", self.host)))
     }
 
-    async fn log_in(&self, challenge: &str) -> io::Result<()> {
-        self.authorization.replace(self.login.as_ref().map(|login| format!("Basic {login}")));
+    /// Shows the user's password from now on, or a token for it if the refusal asks for that.
+    fn log_in(&self, refusal: &Response) -> io::Result<()> {
+        let Self { host, repository, .. } = self;
+        let login = login(&auth_files(), host, repository);
+        self.authorization.replace(login.map(|login| format!("Basic {login}")));
+        let challenge = refusal.headers().get(WWW_AUTHENTICATE).and_then(|it| it.to_str().ok());
         let member = |name: &str| {
-            let found = Regex::new(&format!(r#"(?i)^bearer\b.*\b{name}="([^"]*)""#))
-                .ok()?
-                .captures(challenge)?;
-            Some(found[1].to_owned())
+            let pattern = Regex::new(&format!(r#"(?i)^bearer\b.*\b{name}="([^"]*)""#)).ok()?;
+            Some(pattern.captures(challenge?)?[1].to_owned())
         };
-        let Some(mut url) = member("realm").and_then(|realm| Url::parse(&realm).ok()) else {
-            return Ok(());
-        };
-        if url.scheme() != "https" && !(is_loopback(&url) && self.url.starts_with("http:")) {
-            return Err(io::Error::other(format!(
-                "{} asks for a login at {url}, without TLS",
-                self.host
-            )));
-        }
-        url.query_pairs_mut().append_pair("scope", &format!("repository:{}:pull", self.repository));
-        url.query_pairs_mut().extend_pairs(member("service").map(|service| ("service", service)));
-        let mut answer = self.accepted(self.send(self.client.get(url)).await?).await?;
-        let mut text = Vec::new();
-        while (text.len() as u64) < DOCUMENT_BYTES_MAX
-            && let Some(piece) = answer.chunk().await.map_err(|error| self.lost(&error))?
+        let Some(Ok(mut url)) = member("realm").map(|it| Url::parse(&it)) else { return Ok(()) };
+        if url.scheme() != "https" && !(is_loopback(url.as_str()) && self.url.starts_with("http:"))
         {
-            text.extend(piece);
+            return Err(io::Error::other(format!("{host} asks for a login at {url}, without TLS")));
         }
-        let issued = serde_json::from_slice::<Value>(&text).unwrap_or_default();
+        url.query_pairs_mut().append_pair("scope", &format!("repository:{repository}:pull"));
+        url.query_pairs_mut().extend_pairs(member("service").map(|service| ("service", service)));
+        let answer = self.accepted(self.send(url.as_str())?)?;
+        let issued = json_in(&self.save(answer, DOCUMENT_BYTES_MAX)?.0);
         let token = issued["token"].as_str().or(issued["access_token"].as_str());
         self.authorization.replace(token.map(|token| format!("Bearer {token}")));
         Ok(())
     }
+}
+
+/// Null if it has none.
+fn json_in(file: &File) -> Value {
+    serde_json::from_reader(io::BufReader::new(file)).unwrap_or_default()
 }
 
 /// Where `podman login` and `docker login` write.
@@ -352,7 +287,7 @@ fn login(files: &[PathBuf], host: &str, repository: &str) -> Option<String> {
             .then_some(key.len())
     };
     files.iter().find_map(|file| {
-        let file: Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+        let file = json_in(&File::open(file).ok()?);
         let entries = file["auths"].as_object()?.iter();
         let entries =
             entries.filter_map(|(key, it)| Some((fits(key)?, it["auth"].as_str()?.to_owned())));

@@ -119,7 +119,6 @@ pub(super) fn program(
         url: tunnel.url.clone(),
         key: format!("{}.{}", secrets.credential_id, secrets.credential.reveal()),
     });
-    let model_key = model.map(|model| model.key.clone()).unwrap_or_default();
     let secrets = site.secrets(&spec, secrets, client.as_ref());
     let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
     let working =
@@ -189,14 +188,7 @@ pub(super) fn program(
         spec.image.map(|ImageSpec { name, is_fresh, is_read_only, digest }| Container {
             is_read_only,
             start,
-            image: Image {
-                cache: site.cache("images"),
-                name,
-                is_fresh,
-                digest,
-                registry,
-                model_key,
-            },
+            image: Image { cache: site.cache("images"), name, is_fresh, digest, registry },
             changes: folders.changes(task).join("image"),
             folders: [folders.folder(&task.workload)]
                 .into_iter()
