@@ -14,7 +14,6 @@ use serde_json::{Map, Value, json};
 
 use crate::context::{ACCOUNT, Api, Call, Caller};
 use crate::error::{ApiError, Result};
-use crate::recommended::{THREADS, good};
 use crate::resources::{Resource, without_tags};
 use crate::values::{self, Listing, items, seconds, text};
 use crate::{hosting, instances, models, registry};
@@ -40,6 +39,8 @@ const STATUSES: &[(&str, &[Phase])] = &[
 ];
 /// The types that are tried if the request names none.
 const TYPES: [&str; 2] = ["ml.c5.large", "ml.c5.xlarge"];
+/// The variable of a container that stands for its threads.
+const THREADS: &str = "OMP_NUM_THREADS";
 
 type Job = RecordOf<Recommendation>;
 
@@ -245,10 +246,12 @@ fn description(caller: &Caller, job: &Job) -> Value {
             reply[name] = value.clone();
         }
     }
-    let tests = &job.status.tests;
+    let (tests, mut good) = (&job.status.tests, Test::costs(&job.status.tests).0);
+    good.retain(|(at, ..)| tests[*at].is_good);
     // The SDK deploys the last one.
-    let recommendations = good(tests).into_iter().map(|at| {
-        let mut one = benchmark(job, at, &tests[at]);
+    good.sort_by(|a, b| b.1.total_cmp(&a.1).then(b.2.p99_ms.total_cmp(&a.2.p99_ms)));
+    let recommendations = good.iter().map(|(at, ..)| {
+        let mut one = benchmark(job, *at, &tests[*at]);
         one["RecommendationId"] =
             format!("{}/{at:08}", text(&members.clone().into(), "JobName")).into();
         one

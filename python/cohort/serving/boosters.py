@@ -71,9 +71,9 @@ def load(path: Path) -> Any:
 
 @functools.cache
 def accept_old_pickles() -> None:
-    """Lets `pickle` load a Booster of a version before 1.0, also in a script's model_fn.
+    """Lets `pickle` load a model of a version before 1.0, also in a script's model_fn.
 
-    It holds a model in the binary format, where later versions expect a snapshot.
+    Its Booster has the binary format, where later versions expect a snapshot, and its estimator lacks their settings.
     """
     import xgboost
 
@@ -98,7 +98,21 @@ def accept_old_pickles() -> None:
             booster.feature_names = names
         vars(booster).update({key: state[key] for key in state if key.startswith("best_")})
 
+    def complete(model: Any, state: dict[str, Any]) -> None:
+        if "silent" in state:
+            labels = list(state.get("classes_", ()))
+            if labels != list(range(len(labels))) and not xgboost.__version__.startswith(
+                ("0.", "1.")
+            ):
+                raise Unusable(
+                    f"XGBoost {xgboost.__version__} would answer with numbers from 0 in place of "
+                    f"the labels of this pickle; use an older one, such as 1.7"
+                )
+            type(model).__init__(model)
+        vars(model).update(state)
+
     xgboost.Booster.__setstate__ = restore
+    xgboost.XGBModel.__setstate__ = complete
 
 
 def rows(data: Any, boosters: list[Any]) -> Any:

@@ -63,7 +63,7 @@ def load(path: Path, device: str = "cpu") -> Any:
     is_pickle = path.suffix in PICKLES or PICKLE.match(start) or start.startswith(b"ccopy_reg")
     if boosters.START.match(start) or not is_pickle:
         return boosters.load(path)
-    if b"xgboost.core" in start:
+    if re.search(rb"xgboost\.(core|sklearn)", start):
         boosters.accept_old_pickles()
     try:
         import joblib

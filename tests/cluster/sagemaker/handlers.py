@@ -9,7 +9,7 @@ from pathlib import Path
 
 import boto3
 from botocore.exceptions import WaiterError
-from support import ROLE, channel, end, get, instances, put, refused, sagemaker, same, start
+from support import ROLE, channel, end, get, instances, pack, put, refused, sagemaker, same, start
 
 IMAGE = "x/sagemaker-xgboost:1.7-1"
 # What `image_uris.retrieve` returns for the version "latest".
@@ -28,13 +28,7 @@ def files(name, archive="model"):
 
 
 def deploy(name, content, image=IMAGE, **variables):
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
-        for path, body in content.items():
-            member = tarfile.TarInfo(path)
-            member.size = len(body)
-            archive.addfile(member, io.BytesIO(body))
-    put(name, packed.getvalue())
+    put(name, pack(content, "w:gz"))
     container = {"Image": image, "ModelDataUrl": f"s3://mine/{name}", "Environment": variables}
     sagemaker.create_model(ModelName=name, PrimaryContainer=container, ExecutionRoleArn=ROLE)
     variant = {"VariantName": "v", "ModelName": name, "InitialInstanceCount": 1}
@@ -105,6 +99,12 @@ pickled = Path(__file__).with_name("xgboost-0.90.pkl").read_bytes()
 answer = deploy("pickled", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8")
 same([round(float(score), 5) for score in answer.split(",")], [0.24325, 0.58577])
 sagemaker.delete_endpoint(EndpointName="pickled")
+pickled = Path(__file__).with_name("xgboost-0.90-classifier.pkl").read_bytes()
+same(
+    deploy("labels", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8").split(),
+    ["3", "7"],
+)
+sagemaker.delete_endpoint(EndpointName="labels")
 
 # The SDK sets the variable to nothing if there is no script.
 ask = deploy("ensemble", files("folds"), SAGEMAKER_PROGRAM="")
