@@ -90,8 +90,8 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
             description(caller, &card, &request["ModelCardVersion"])
         }
         _ => {
-            let earlier = card.status.earlier.iter().map(|(version, _)| version);
-            let all = earlier.chain([&card.status.latest]).zip(1_usize..).filter(|(it, _)| {
+            let all = model_card::versions(&card).map(|(version, _)| version);
+            let all = all.zip(1_usize..).filter(|(it, _)| {
                 status.is_none_or(|status| it.approval == status)
                     && is_in_time(request, it.created_ms)
             });
@@ -134,10 +134,11 @@ async fn find(Call { api, caller, request, .. }: Call<'_>) -> Result<Card> {
 }
 
 /// The version with this number, or else the latest, with its number and its content.
-fn version_of<'a>(card: &'a Card, wanted: &Value) -> Result<(usize, &'a Version, String)> {
+fn version_of<'a>(card: &'a Card, wanted: &Value) -> Result<(usize, &'a Version, &'a str)> {
     let latest = card.status.earlier.len() + 1;
     let number = if wanted.is_null() { latest } else { wanted.as_u64().unwrap_or(0) as usize };
-    let (version, content) = model_card::version(card, number).ok_or_else(|| {
+    let found = number.checked_sub(1).and_then(|at| model_card::versions(card).nth(at));
+    let (version, content) = found.ok_or_else(|| {
         let name = &card.spec.title;
         let text = format!("Model card '{name}' has no version {wanted}: expected 1 to {latest}.");
         ApiError::new(NOT_FOUND, text)

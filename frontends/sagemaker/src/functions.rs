@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use api::caller::Role;
 use api::protocol::command::Expected;
-use api::spec::command::SourceId;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -92,10 +91,11 @@ pub(crate) async fn answer(
         (&Method::PUT, "code") => {
             let request = parse(body)?;
             values::refuse(&[("DryRun", request["DryRun"] == true)])?;
-            let code = Code::store(api, &request).await?;
+            let new = code(api, &request).await?;
             let edit = |it: &mut Record| {
-                it.spec = code.with(it.spec.request.take());
-                Ok(())
+                let former = std::mem::replace(&mut it.spec, new.clone());
+                it.spec.request["FunctionName"] = former.request["FunctionName"].clone();
+                configure(&mut it.spec.request, &former.request)
             };
             described(caller, &api.client.update::<Function, ApiError>(&function.id, edit).await?)
         }
@@ -156,9 +156,9 @@ async fn list(api: &Api, caller: &Caller) -> Result<Value> {
 
 async fn create(api: &Api, request: Value) -> Result<Record> {
     let name = name_in(text(&request, "FunctionName"))?;
-    let mut kept = json!({ "FunctionName": name, "Timeout": 3, "MemorySize": 128 });
-    configure(&mut kept, &request)?;
-    let spec = Code::store(api, &request["Code"]).await?.with(kept);
+    let mut spec = code(api, &request["Code"]).await?;
+    configure(&mut spec.request, &request)?;
+    spec.request["FunctionName"] = name.into();
     let tags = serde_json::from_value(request["Tags"].clone()).unwrap_or_default();
     match api.client.apply::<Function>(name_of(name), &spec, tags, Expected::Absent).await {
         Err(ClientError::Exists(_)) => Err(ApiError {
@@ -199,52 +199,37 @@ fn configure(kept: &mut Value, request: &Value) -> Result<()> {
     }
 }
 
-/// An archive in the store.
-struct Code {
-    source: SourceId,
-    bytes: usize,
-    digest: String,
-}
-
-impl Code {
-    /// Copies the archive that a request has or names.
-    async fn store(api: &Api, given: &Value) -> Result<Self> {
-        values::refuse(&[("S3ObjectVersion", given["S3ObjectVersion"].is_string())])?;
-        let folder = tempfile::tempdir()?;
-        let archive = match (given["ZipFile"].as_str(), given["S3Bucket"].as_str()) {
-            (Some(encoded), _) => BASE64_STANDARD.decode(encoded).unwrap_or_default(),
-            (None, Some(bucket)) => {
-                let (uri, copy) =
-                    (format!("s3://{bucket}/{}", text(given, "S3Key")), tempfile::tempdir()?);
-                if let Some(pass) = &api.pass {
-                    allow_reading(pass, &api.options.store.uri, &uri).await?;
-                }
-                let fits = |it: std::fs::Metadata| it.is_file() && it.len() <= ARCHIVE_BYTES_MAX;
-                let file = api.options.buckets.read(&uri, copy.path()).await?;
-                let file = file.filter(|it| it.metadata().is_ok_and(fits)).ok_or_else(|| {
-                    invalid(format!(
-                        "{uri:.300} is missing, or larger than 250 MiB: upload the code"
-                    ))
-                })?;
-                tokio::fs::read(file).await?
+/// Copies the archive that a request has or names. The settings are the defaults, and name the code: the cache of steps compares them.
+async fn code(api: &Api, given: &Value) -> Result<FunctionSpec> {
+    values::refuse(&[("S3ObjectVersion", given["S3ObjectVersion"].is_string())])?;
+    let folder = tempfile::tempdir()?;
+    let archive = match (given["ZipFile"].as_str(), given["S3Bucket"].as_str()) {
+        (Some(encoded), _) => BASE64_STANDARD.decode(encoded).unwrap_or_default(),
+        (None, Some(bucket)) => {
+            let (uri, copy) =
+                (format!("s3://{bucket}/{}", text(given, "S3Key")), tempfile::tempdir()?);
+            if let Some(pass) = &api.pass {
+                allow_reading(pass, &api.options.store.uri, &uri).await?;
             }
-            (None, None) => {
-                return Err(invalid("found no code, expected ZipFile, or S3Bucket and S3Key"));
-            }
-        };
-        if !archive.starts_with(b"PK") {
-            return Err(invalid("the code is no zip archive: pack it with `zip -r`"));
+            let fits = |it: std::fs::Metadata| it.is_file() && it.len() <= ARCHIVE_BYTES_MAX;
+            let file = api.options.buckets.read(&uri, copy.path()).await?;
+            let file = file.filter(|it| it.metadata().is_ok_and(fits)).ok_or_else(|| {
+                invalid(format!("{uri:.300} is missing, or larger than 250 MiB: upload the code"))
+            })?;
+            tokio::fs::read(file).await?
         }
-        let (bytes, digest) = (archive.len(), BASE64_STANDARD.encode(Sha256::digest(&archive)));
-        tokio::fs::write(folder.path().join(ARCHIVE), archive).await?;
-        Ok(Self { source: jobs::store(api, folder.path()).await?, bytes, digest })
+        (None, None) => {
+            return Err(invalid("found no code, expected ZipFile, or S3Bucket and S3Key"));
+        }
+    };
+    if !archive.starts_with(b"PK") {
+        return Err(invalid("the code is no zip archive: pack it with `zip -r`"));
     }
-
-    /// A function with these settings. The cache of steps compares them, so they name the code.
-    fn with(&self, mut request: Value) -> FunctionSpec {
-        (request["CodeSha256"], request["CodeSize"]) = (json!(self.digest), json!(self.bytes));
-        FunctionSpec { request, source: self.source.clone() }
-    }
+    let digest = BASE64_STANDARD.encode(Sha256::digest(&archive));
+    let request =
+        json!({ "CodeSha256": digest, "CodeSize": archive.len(), "Timeout": 3, "MemorySize": 128 });
+    tokio::fs::write(folder.path().join(ARCHIVE), archive).await?;
+    Ok(FunctionSpec { request, source: jobs::store(api, folder.path()).await? })
 }
 
 /// A `FunctionConfiguration`.

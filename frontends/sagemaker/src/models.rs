@@ -41,10 +41,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
         "DescribeModel" => {
             let found = find(api, caller, name).await?;
             let mut reply = describe(api, caller, &found);
-            // It needs the index, and the other members must not wait for that.
-            let recommended = crate::recommended::deployment(api, &found, &reply).await;
-            reply["DeploymentRecommendation"] =
-                recommended.unwrap_or_else(|_| json!({ "RecommendationStatus": "IN_PROGRESS" }));
+            reply["DeploymentRecommendation"] = crate::recommended::deployment(api, &found, &reply);
             Ok(reply)
         }
         _ => list(api, caller, request).await,

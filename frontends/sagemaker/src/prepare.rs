@@ -24,7 +24,10 @@ pub async fn prepare(options: ApiOptions, request: Request) -> Result<Child, Tas
     let api = Api::of_sender(options, &sender).await?;
     crate::model::convert(&operation, &mut arguments);
     operations::check(&api, &operation, &mut arguments)?;
-    crate::ecr::prefer_kept(&api, &mut arguments).await?;
+    // A function gets its event as it was written.
+    if operation != INVOKE {
+        crate::ecr::prefer_kept(&api, &mut arguments).await?;
+    }
     Ok(child(&api, &Caller::of(sender), &operation, &arguments).await?)
 }
 

@@ -89,7 +89,7 @@ def handle(call: dict[str, Any], event: str, code: str, folder: Path) -> None:
         module, _, name = settings["Handler"].replace("/", ".").rpartition(".")
         handler = getattr(importlib.import_module(module), name)
         result = handler(json.loads(event), Context(settings, call["arn"]))
-        answer = json.dumps(result, default=plain)
+        answer = json.dumps(result, default=plain, allow_nan=False)
         if len(answer) > ANSWER_BYTES_MAX:
             raise ValueError(
                 f"the answer has {len(answer)} bytes, expected at most {ANSWER_BYTES_MAX}"

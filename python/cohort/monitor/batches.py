@@ -23,7 +23,7 @@ def as_captured(job: Job, files: Sequence[Path]) -> Iterator[tuple[Any, str]]:
     kind = datasets.format_of(job, files).kind
     if kind not in ("csv", "json"):
         raise Refusal(f"dataset_format is {shown(kind)}: only CSV and JSON have inference ids")
-    for key, answer, where in (of_csv if kind == "csv" else of_json)(job, files):
+    for key, answer, where in of_csv(files) if kind == "csv" else of_json(job, files):
         if not UUID.fullmatch(str(key)):
             job.skip("it has no inference id: check GenerateInferenceId and DatasetFormat", where)
             continue
@@ -31,21 +31,15 @@ def as_captured(job: Job, files: Sequence[Path]) -> Iterator[tuple[Any, str]]:
         yield {"captureData": parts, "eventMetadata": {"inferenceId": key}}, where
 
 
-def of_csv(job: Job, files: Sequence[Path]) -> Iterator[Record]:
+def of_csv(files: Sequence[Path]) -> Iterator[Record]:
     # A joined cell can be as long as a request.
     csv.field_size_limit(1 << 30)
     for file in files:
         with opened(file) as stream:
-            rows, names = csv.reader(io.TextIOWrapper(stream, "utf-8", "replace", "")), None
+            rows = csv.reader(io.TextIOWrapper(stream, "utf-8", "replace", ""))
             for row in filter(None, rows):
-                cells, where = row[:-2], f"{file.name}, line {rows.line_num}"
-                if row[-2:] == [ID, TIME]:
-                    names = cells
-                elif names and len(names) != len(cells):
-                    job.skip("the row has another number of cells than the header", where)
-                else:
-                    answer = dict(zip(names, cells, strict=True)) if names else cells
-                    yield row[-2] if cells else None, [answer], where
+                key = row[-2] if row[:-2] else None
+                yield key, [row[:-2]], f"{file.name}, line {rows.line_num}"
 
 
 def of_json(job: Job, files: Sequence[Path]) -> Iterator[Record]:

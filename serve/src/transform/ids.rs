@@ -13,8 +13,8 @@ use sha2::{Digest, Sha256};
 
 use super::input::Syntax;
 
-/// The members of JSON, and the columns of CSV with a header.
-pub(super) const NAMES: [&str; 2] = ["SageMakerInferenceId", "SageMakerInferenceTime"];
+/// The members of JSON. CSV has no names: SageMaker's transforms take a header for a record.
+const NAMES: [&str; 2] = ["SageMakerInferenceId", "SageMakerInferenceTime"];
 
 /// The source of the ids of a transform, or of one of its files.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -9,7 +9,6 @@ use api::spec::transform::{Assemble, Batch, Header, Split};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::ids;
 use super::input::{Format, Syntax};
 use super::table::{self, Columns};
 use crate::content::media_type;
@@ -307,9 +306,6 @@ impl Group {
         let (mut columns, mut text) = (Columns::new(filter, names.as_deref()), String::new());
         if let Some(names) = names.as_ref().filter(|_| self.is_first) {
             columns.write(names, &mut text).map_err(self.blame(0))?;
-            if self.format.ids.is_some() {
-                text += &format!(",{}", ids::NAMES.join(","));
-            }
             text.push('\n');
         }
         let wants_csv = is_table && !batch.is_verbatim && batch.accept.is_none();
@@ -336,7 +332,6 @@ impl Group {
                 let record = text.split_off(begin);
                 let syntax = match syntax {
                     _ if batch.joins => self.format.syntax,
-                    Syntax::Json if wants_csv && !record.starts_with('{') => Syntax::Csv,
                     Syntax::Csv | Syntax::Json => *syntax,
                     // Many servers do not name the type of their answers.
                     _ => Syntax::of(batch.accept.as_deref().unwrap_or_default()),

@@ -11,14 +11,13 @@ import os
 import queue
 import tempfile
 import threading
-import time
 import urllib.error
 import urllib.request
 from pathlib import Path
 
 import boto3
 from botocore.config import Config
-from support import cluster, put, refused, s3, sagemaker, same
+from support import cluster, put, refused, s3, sagemaker, same, until
 
 runtime = boto3.client("sagemaker-runtime", config=Config(retries={"total_max_attempts": 1}))
 sns, scratch = boto3.client("sns"), tempfile.TemporaryDirectory()
@@ -53,14 +52,6 @@ class Receiver(http.server.BaseHTTPRequestHandler):
 
     def log_message(self, *_):
         pass
-
-
-def until(condition):
-    deadline = time.monotonic() + 120
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    return found
 
 
 def notification():

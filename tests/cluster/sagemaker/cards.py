@@ -79,12 +79,9 @@ same(found("ModelId", made["ModelPackageArn"]), ["newer"])
 same(found("RiskRating", "Low"), ["newer", "older"])
 same((listed(), listed(ModelCardStatus="Approved")), (["newer", "older", "Told"], ["Told"]))
 
-# Small changes of a large card take little room. A version that does not fit is refused, and all others stay.
-texts = [f"{'a' * 49_000}{middle}{'a' * 49_000}" for middle in "éèe"]
-texts += [letter * 99_000 for letter in "bcdefghijkl"]
+# A version that does not fit is refused, and all others stay.
 *contents, last = (
-    json.dumps({"model_overview": {"model_description": it}}, ensure_ascii=False, indent=1)
-    for it in texts
+    json.dumps({"model_overview": {"model_description": it * 99_000}}) for it in "abcdefghijkl"
 )
 large = {"ModelCardName": "large"}
 sagemaker.create_model_card(**large, Content=contents[0], ModelCardStatus="Draft")

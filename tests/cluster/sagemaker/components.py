@@ -1,11 +1,11 @@
 """Inference components with the SDK, while roles are on. Arguments: the program, and the cluster's folder."""
 
-import time
+from concurrent.futures import ThreadPoolExecutor
 
 from sagemaker import Model, Predictor, Session
 from sagemaker.compute_resource_requirements import ResourceRequirements
 from sagemaker.enums import EndpointType
-from support import ROLE, SKLEARN, cluster, pack, refused, same
+from support import ROLE, SKLEARN, cluster, pack, refused, same, until
 from team import ann, bob, client, eve, session
 
 own, s3, sdk = client(ann, "sagemaker"), client(ann, "s3"), Session(ann, default_bucket="images")
@@ -29,14 +29,13 @@ def ask(named, by=runtime, endpoint="Shared"):
 
 
 def settled(named, copies=1):
-    deadline = time.monotonic() + 120
-    while True:
+    def find():
         found = own.describe_inference_component(**named)
         state = (found["InferenceComponentStatus"], found["RuntimeConfig"]["CurrentCopyCount"])
-        if state == ("InService", copies):
-            return found
-        assert time.monotonic() < deadline and state[0] != "Failed", found
-        time.sleep(0.1)
+        assert state[0] != "Failed", found
+        return state == ("InService", copies) and found
+
+    return until(find)
 
 
 def listed(by=own, **more):
@@ -73,34 +72,30 @@ refused("not found", ask, FIRST, endpoint="second")
 same(ask(SECOND, client(session("ann", "--endpoint", "shared"), "sagemaker-runtime")), b"10")
 for stranger in (bob, eve):
     refused("AccessDenied", ask, FIRST, client(stranger, "sagemaker-runtime"))
-same(
-    (listed(), listed(EndpointNameEquals="a"), listed(client(eve, "sagemaker"))),
-    (["First", "second"], [], []),
-)
+same(listed(), ["First", "second"])
+same(listed(EndpointNameEquals="a") + listed(client(eve, "sagemaker")), [])
 same([it["EndpointName"] for it in own.list_endpoints()["Endpoints"]], ["Shared"])
 same({it["name"] for it in cluster("endpoints")}, {"first", "second"})
-cluster(
-    "--project",
-    "vision",
-    "deploy",
-    "thrice",
-    "--name",
-    "shared",
-    fails_with="is for inference components",
-)
+refused("AccessDenied", client(eve, "sagemaker").describe_inference_component, **FIRST)
+words = ["--project", "vision", "deploy", "thrice", "--name", "shared"]
+cluster(*words, fails_with="is for inference components")
 
+# The first one answers each request while the second is changed and deleted.
+is_over = []
+asking = ThreadPoolExecutor().submit(until, lambda: same(ask(FIRST), b"6") or is_over)
 # A model that cannot be loaded leaves the former one, also in the description.
-for value, answer in [("7", b"14"), ("unknown", b"14")]:
+for value in ("7", "unknown"):
     container = {"Image": SKLEARN, "ArtifactUrl": data(value)}
     own.update_inference_component(**SECOND, Specification={"Container": container})
     found = settled(SECOND)
-    same(
-        (ask(SECOND), found["Specification"]["Container"]["ArtifactUrl"]), (answer, "s3://images/7")
-    )
+    same(ask(SECOND), b"14")
+    same(found["Specification"]["Container"]["ArtifactUrl"], "s3://images/7")
 assert "unknown" in found["FailureReason"], found
 own.delete_inference_component(**SECOND)
 refused("Could not find inference component", own.describe_inference_component, **SECOND)
 same([it["ModelName"] for it in own.list_models()["Models"]], ["thrice"])
+is_over.append(True)
+asking.result()
 
 own.update_inference_component_runtime_config(**FIRST, DesiredRuntimeConfig={"CopyCount": 2})
 settled(FIRST, 2)

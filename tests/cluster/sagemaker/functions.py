@@ -4,7 +4,6 @@ import io
 import json
 import pathlib
 import sys
-import time
 import zipfile
 
 from sagemaker import Session
@@ -12,14 +11,14 @@ from sagemaker.lambda_helper import Lambda
 from sagemaker.workflow.lambda_step import LambdaOutput, LambdaOutputTypeEnum, LambdaStep
 from sagemaker.workflow.pipeline import Pipeline
 from sagemaker.workflow.steps import CacheConfig
-from support import cluster, refused, same
-from team import ann, bob, client, eve
+from support import cluster, refused, same, until
+from team import ada, ann, bob, client, eve
 
 CODE = """
 import boto3, os, time
 def handler(event, context):
-    if "fail" in event:
-        exec(event["fail"])
+    if "code" in event:
+        return eval(event["code"])
     if "number" in event:
         return {"number": str(event["number"] * FACTOR), "status": 200}
     caller = boto3.client("sts").get_caller_identity()["Arn"].split("/")[-1]
@@ -42,7 +41,7 @@ def call(event, by=own, **named):
 
 
 def fails(code, kind, words):
-    error, answer = call({"fail": code})
+    error, answer = call({"code": code})
     assert error and answer["errorType"] == kind and words in answer["errorMessage"], answer
 
 
@@ -50,7 +49,15 @@ own.update_function_configuration(**NAMED, Environment={"Variables": {"COLOUR": 
 same(call({"a": "$é"}), (None, [{"a": "$é"}, "ann", "My_work", "red", 2]))
 fails("1 / 0", "ZeroDivisionError", "by zero")
 fails("os._exit(7)", "Runtime.ExitError", "exited with 7")
-fails("boto3.client('s3').list_objects_v2(Bucket='mine')", "ClientError", "AccessDenied")
+fails("{'a': {1}}", "TypeError", "has a set, expected only what JSON can hold")
+fails("float('nan')", "ValueError", "not JSON compliant")
+client(ann, "sagemaker").create_experiment(ExperimentName="seen")
+listing = "boto3.client('sagemaker').describe_experiment(ExperimentName='seen')['ExperimentName']"
+same(call({"code": listing}), (None, "seen"))
+# The code of a member does not get the rights of an administrator who calls it.
+for by in (own, client(ada, "lambda")):
+    answer = call({"code": "boto3.client('s3').list_objects_v2(Bucket='mine')"}, by)[1]
+    assert "AccessDenied" in answer["errorMessage"], answer
 own.update_function_configuration(**NAMED, Timeout=1)
 fails("time.sleep(600)", "Sandbox.Timedout", "after 1.00 seconds")
 own.update_function_configuration(**NAMED, Timeout=120)
@@ -65,6 +72,8 @@ viewer, other, packed = client(bob, "lambda"), client(eve, "lambda"), io.BytesIO
 same(viewer.get_function(**NAMED)["Configuration"]["Handler"], "work.handler")
 refused("AccessDenied", viewer.invoke, **NAMED)
 refused("AccessDenied", other.invoke, **NAMED)
+refused("AccessDenied", other.get_function, **NAMED)
+same(other.list_functions()["Functions"], [])
 with zipfile.ZipFile(packed, "w") as archive:
     archive.writestr("work.py", CODE + "5")
 place = {"Bucket": "cohort", "Key": "projects/speech/code.zip"}
@@ -88,8 +97,7 @@ def run(number=3):
     pipeline = Pipeline("calls", steps=[first, second], sagemaker_session=session)
     pipeline.upsert(role)
     execution = pipeline.start()
-    while execution.describe()["PipelineExecutionStatus"] == "Executing":
-        time.sleep(0.1)
+    until(lambda: execution.describe()["PipelineExecutionStatus"] != "Executing")
     return {it["StepName"]: it for it in execution.list_steps()}
 
 

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import boto3
-from support import ROLE, SKLEARN, cluster, get, instances, put, refused, s3, sagemaker, same
+from support import ROLE, SKLEARN, cluster, get, instances, put, refused, s3, sagemaker, same, until
 
 ANALYZER = "156813124566.dkr.ecr.us-east-1.amazonaws.com/sagemaker-model-monitor-analyzer"
 # A user's container, which finds a violation in each window and counts its requests.
@@ -17,12 +17,6 @@ echo "{\\"MetricName\\": \\"lines\\", \\"Value\\": $(find -L $dataset_source -ty
     > /opt/ml/output/metrics/cloudwatch/lines.jsonl
 """
 os.chdir(Path(sys.argv[-1]).parent)
-
-
-def until(find):
-    while not (found := find()):
-        time.sleep(0.2)
-    return found
 
 
 def table(shift):

@@ -4,7 +4,7 @@ import json
 import time
 
 import boto3
-from support import ROLE, SKLEARN, get, put, refused, s3, sagemaker, same
+from support import ROLE, SKLEARN, get, put, refused, s3, sagemaker, same, until
 
 put(
     "m/inference.py",
@@ -22,9 +22,7 @@ def recommended():
     return found["RecommendationStatus"], [(it["InstanceType"], it["Environment"]) for it in each]
 
 
-deadline = time.monotonic() + 60
-while recommended()[0] == "IN_PROGRESS" and time.monotonic() < deadline:
-    time.sleep(0.1)
+until(lambda: recommended()[0] != "IN_PROGRESS")
 same(recommended(), ("COMPLETED", [("ml.m5.large", {})]))
 
 payload = {"SamplePayloadUrl": "s3://mine/payload", "SupportedContentTypes": ["text/csv"]}
@@ -50,8 +48,7 @@ same(
 )
 runtime = boto3.client("sagemaker-runtime")
 runtime.invoke_endpoint(EndpointName="Web", ContentType="text/csv", Body="7", InferenceId="first")
-while not (found := s3.list_objects_v2(Bucket="mine", Prefix="seen/Web/V/").get("Contents")):
-    time.sleep(0.2)
+found = until(lambda: s3.list_objects_v2(Bucket="mine", Prefix="seen/Web/V/").get("Contents"))
 line = json.loads(get(found[0]["Key"]))
 same(
     (list(line["captureData"]), line["eventMetadata"]["inferenceId"]), (["endpointInput"], "first")
@@ -64,7 +61,6 @@ while "CompletionTime" not in (
 [best] = ended["InferenceRecommendations"]
 same((ended["Status"], best["EndpointConfiguration"]["InstanceType"]), ("COMPLETED", "ml.c5.large"))
 assert best["Metrics"]["MaxInvocations"] >= 60
-same(recommended(), ("COMPLETED", [("ml.c5.large", {"OMP_NUM_THREADS": "2"})]))
 [step] = sagemaker.list_inference_recommendations_job_steps(JobName="Size")["Steps"]
 same(step["InferenceBenchmark"]["Metrics"], best["Metrics"])
 listed = sagemaker.list_inference_recommendations_jobs(

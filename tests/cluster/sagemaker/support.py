@@ -9,6 +9,7 @@ import struct
 import subprocess
 import sys
 import tarfile
+import time
 import zlib
 from typing import Any
 
@@ -84,6 +85,14 @@ def square(colour, ground, left, top):
 
 def same(found, expected):
     assert found == expected, f"found {found!r:.500}, expected {expected!r:.500}"
+
+
+def until(find):
+    deadline = time.monotonic() + 240
+    while not (found := find()):
+        assert time.monotonic() < deadline, "it has not happened"
+        time.sleep(0.1)
+    return found
 
 
 def refused(words, call, *arguments, **request):

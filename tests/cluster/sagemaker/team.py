@@ -1,4 +1,4 @@
-"""Turns roles on: ann is a member of the project `vision`, bob its viewer, and eve a member of `speech`."""
+"""Turns roles on: ada is an administrator, ann a member of the project `vision`, bob its viewer, and eve a member of `speech`."""
 
 import boto3
 from botocore.config import Config
@@ -25,5 +25,5 @@ def client(session, service):
     return session.client(service, config=Config(retries={"total_max_attempts": 1}))
 
 
-ann, bob, eve = map(session, ("ann", "bob", "eve"))
+ada, ann, bob, eve = map(session, ("ada", "ann", "bob", "eve"))
 client(ann, "s3").create_bucket(Bucket="images")

@@ -56,6 +56,7 @@ put("twins/1", b"a,b\n\na,b\n" * 300)
 put("twins/2", b"a,b\n")
 start("ids", "twins", out={"Accept": "text/csv"}, count=2, **ids)
 start("document", "json", {"SplitType": "None"}, {"Accept": "application/json"}, **ids)
+start("kept", "json", {"ContentType": "application/jsonlines"}, DataProcessing=join, **ids)
 start("single", "lines", out={"AssembleWith": "Line"}, **MARKS)
 start("whole", "manifest", {"SplitType": "None"}, kind="ManifestFile", **MARKS)
 start("framed", "frames", {"SplitType": "RecordIO"}, **MARKS)
@@ -75,7 +76,8 @@ for name, key, expected in [
 ]:
     same(end(name), "Completed")
     same(get(f"{name}/{key}.out"), expected)
-same([end("ids"), end("document")], ["Completed"] * 2)
+same([end("ids"), end("document"), end("kept")], ["Completed"] * 3)
+same(list(json.loads(get("kept/json.out")))[:3], ["id", "SageMakerOutput", "SageMakerInferenceId"])
 found = [it.split(",") for it in (get("ids/1.out") + get("ids/2.out")).decode().splitlines()]
 [(*cells, started)] = {(*it[:2], *it[3:]) for it in found}
 same(cells, ["a", "b"])

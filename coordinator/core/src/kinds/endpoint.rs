@@ -20,11 +20,10 @@ mod usage;
 
 use api::records::KIND_ENDPOINT;
 
-pub use self::components::{Component, Pool};
 pub use self::errors::Tally;
 pub use self::record::{
-    Caution, Change, Deployment, Earlier, Edit, EndpointRecord, EndpointSpec, EndpointStatus, Role,
-    Rollout, Variant, VariantSpec, VariantState,
+    Caution, Change, Component, Deployment, Earlier, Edit, EndpointRecord, EndpointSpec,
+    EndpointStatus, Pool, Role, Rollout, Variant, VariantSpec, VariantState,
 };
 pub use self::rollout::{GIVEN_UP, percent};
 pub use self::scaling::{

@@ -22,7 +22,7 @@ pub struct ModelCard;
 pub struct ModelCardSpec {
     /// Its name in SageMaker's API, which can have capitals.
     pub title: String,
-    /// The document. Under this name, a move of the store leaves it as it is, which the differences rely on.
+    /// The document. Under this name, a move of the store leaves it as it is.
     #[serde(rename = "description")]
     pub content: String,
     /// Such as `Draft`.
@@ -51,14 +51,17 @@ pub struct Export {
 pub struct ModelCardStatus {
     /// The latest one.
     pub latest: Version,
-    /// The others from the first one on, each with how its content differs from that of the next.
-    pub earlier: Vec<(Version, Difference)>,
+    /// The others, from the first one on.
+    pub earlier: Vec<Version>,
 }
 
-/// A version without its content.
+/// A version.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Version {
+    /// Empty in the latest one, whose content is in the specification.
+    #[serde(rename = "description")]
+    content: String,
     /// Its last one.
     pub approval: String,
     /// When it was created.
@@ -71,39 +74,10 @@ pub struct Version {
     pub changed_by: String,
 }
 
-/// A text, as the bytes that it shares with another one at both ends, and what it has between them.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Difference {
-    head: usize,
-    #[serde(rename = "description")]
-    middle: String,
-    tail: usize,
-}
-
-impl Difference {
-    fn of(text: &str, other: &str) -> Self {
-        fn shared(pairs: impl Iterator<Item = (char, char)>) -> usize {
-            pairs.take_while(|(a, b)| a == b).map(|(a, _)| a.len_utf8()).sum()
-        }
-        let head = shared(text.chars().zip(other.chars()));
-        let (text, other) = (text.split_at(head).1, other.split_at(head).1);
-        let tail = shared(text.chars().rev().zip(other.chars().rev()));
-        Self { head, middle: text.split_at(text.len() - tail).0.to_owned(), tail }
-    }
-
-    fn text(&self, other: &str) -> Option<String> {
-        let tail = other.get(other.len().checked_sub(self.tail)?..)?;
-        Some([other.get(..self.head)?, self.middle.as_str(), tail].concat())
-    }
-}
-
-/// The version with this number, from 1, and its content.
-pub fn version(card: &RecordOf<ModelCard>, number: usize) -> Option<(&Version, String)> {
-    let since = card.status.earlier.get(number.checked_sub(1)?..)?;
-    let latest = (&card.status.latest, card.spec.content.clone());
-    since
-        .iter()
-        .try_rfold(latest, |(_, next), (it, difference)| Some((it, difference.text(&next)?)))
+/// All versions from the first one on, each with its content.
+pub fn versions(card: &RecordOf<ModelCard>) -> impl Iterator<Item = (&Version, &str)> {
+    let earlier = card.status.earlier.iter().map(|it| (it, it.content.as_str()));
+    earlier.chain([(&card.status.latest, card.spec.content.as_str())])
 }
 
 impl Kind for ModelCard {
@@ -124,7 +98,7 @@ impl Kind for ModelCard {
         }
         let is_new = former.is_none_or(|former| former.spec.content != spec.content);
         if let Some(former) = former.filter(|_| is_new) {
-            earlier.push((latest.clone(), Difference::of(&former.spec.content, &spec.content)));
+            earlier.push(Version { content: former.spec.content.clone(), ..latest.clone() });
             let bytes = json!(earlier).to_string().len();
             if bytes > EARLIER_BYTES_MAX {
                 return Err(Refusal::Invalid(format!(

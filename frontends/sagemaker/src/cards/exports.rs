@@ -73,7 +73,7 @@ async fn create(call: Call<'_>) -> Result<Value> {
 
     let (title, status) = (&card.spec.title, &version.approval);
     let mut lines = vec![format!("Model card {title}"), format!("Version {number}, {status}")];
-    let content: Value = serde_json::from_str(&content).unwrap_or_default();
+    let content: Value = serde_json::from_str(content).unwrap_or_default();
     for name in SECTIONS.into_iter().filter(|name| !content[*name].is_null()) {
         lines.push(String::new());
         outline(&name.replace('_', " ").to_uppercase(), &content[name], 0, &mut lines);

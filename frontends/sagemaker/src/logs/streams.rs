@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::context::Api;
 use crate::error::{ApiError, Result};
 
-/// The group of an endpoint begins with this. All jobs share their groups.
+/// The group of a component or an endpoint begins with these. All jobs share their groups.
 const COMPONENTS: &str = "/aws/sagemaker/InferenceComponents/";
 const ENDPOINTS: &str = "/aws/sagemaker/Endpoints/";
 /// Most jobs whose streams one request can concern.

@@ -3,39 +3,12 @@
 //! Invariant: a component stops with its host, and the record of the host stays until its last component is gone.
 
 use api::records::{Desired, KIND_ENDPOINT, Phase};
-use api::resources::Instance;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::record::{EndpointRecord, EndpointSpec};
 use crate::decision::Refusal;
 use crate::kinds::kind::Plan;
 use crate::kinds::view::View;
 use crate::text::{clip, quoted};
-
-/// A variant without a model. It starts nothing.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Pool {
-    /// Components choose it by this name.
-    pub name: String,
-    /// The number of instances that was asked for.
-    pub instances: u32,
-    /// A copy of a component can ask for at most this machine.
-    pub instance: Option<Instance>,
-    /// The time within which a copy must be ready, unless its component sets one.
-    pub ping_seconds: Option<u64>,
-}
-
-/// What makes an endpoint a component.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Component {
-    /// The id of its host.
-    pub host: String,
-    /// The request `CreateInferenceComponent`, with the last `Specification` that was asked for.
-    pub request: Value,
-}
 
 impl EndpointSpec {
     /// Whether it has components instead of models.

@@ -10,7 +10,6 @@ use api::spec::serving::Serving;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::components::{Component, Pool};
 use super::errors::Tally;
 use super::scaling::{Count, Policy, Scaling, Trend};
 use super::strategy::Strategy;
@@ -67,6 +66,30 @@ pub struct Deployment {
     /// Only in a request: the fewest and most replicas of variants that follow their load, by their names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, (u32, u32)>,
+}
+
+/// A variant without a model. It starts nothing.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pool {
+    /// Components choose it by this name.
+    pub name: String,
+    /// The number of instances that was asked for.
+    pub instances: u32,
+    /// A copy of a component can ask for at most this machine.
+    pub instance: Option<Instance>,
+    /// The time within which a copy must be ready, unless its component sets one.
+    pub ping_seconds: Option<u64>,
+}
+
+/// What makes an endpoint a component.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Component {
+    /// The id of its host.
+    pub host: String,
+    /// The request `CreateInferenceComponent`, with the last `Specification` that was asked for.
+    pub request: Value,
 }
 
 /// A model, and its share of the requests.
