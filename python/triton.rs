@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// The name of AWS's image. In `COHORT_IMAGE`, it selects Triton's protocol.
 pub const IMAGE: &str = "sagemaker-tritonserver";
 const CONFIG: &str = "config.pbtxt";
-const FILES: [&str; 3] = ["model.onnx", "model.pt", "model.py"];
+const FILES: [&str; 2] = ["model.onnx", "model.pt"];
 
 fn inside(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|it| it.path())
@@ -29,9 +29,9 @@ fn evidence(folder: &Path) -> String {
     found
 }
 
-/// Whether a folder is a repository, or one of its models.
+/// Whether a folder is a repository, or one of its models. Checkpoints such as `steps/100/model.pt` are none.
 pub fn is_repository(folder: &Path) -> bool {
-    !evidence(folder).is_empty()
+    !evidence(folder).replace("model.pt", "").is_empty()
 }
 
 /// The list of the packages for a repository. `None`: for any, as the models of a multi-model endpoint come later.

@@ -227,19 +227,14 @@ async fn import_container(
     }
     // Replicas load many built-in models by themselves, so their program needs no packages.
     let is_bare = many.is_some() && schema.is_some();
-    let mut runtime = is_bare.then(Default::default).or_else(|| images::find(image));
+    let triton = images::triton(image, many.is_none().then(|| folder.path()));
+    let triton = triton.filter(|_| !has_plain_handlers);
+    let mut runtime = is_bare.then(Default::default).or_else(|| images::find(image)).or(triton);
     if let Some(runtime) = &mut runtime
         && code.join(MODEL_BUILDER).exists()
     {
         // Images of AWS have it.
         runtime.packages.push("sagemaker-serve".into());
-    }
-    if let Some(runtime) = &mut runtime
-        && images::short_name(image).starts_with(python::triton::IMAGE)
-    {
-        // First, because the list names the Pythons that it fits.
-        let list = python::triton::requirements(many.is_none().then(|| folder.path()));
-        runtime.packages.insert(0, list);
     }
     let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
     // No release has served a Booster, so nobody relies on its format.

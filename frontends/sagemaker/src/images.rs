@@ -24,6 +24,7 @@ struct Table {
     oldest_transformers: Oldest,
     built_in: Vec<String>,
     accounts: Vec<String>,
+    triton_accounts: Vec<String>,
     libraries: Vec<String>,
     toolkits: Vec<String>,
     common: Vec<String>,
@@ -164,6 +165,21 @@ pub(crate) fn find(image: &str) -> Option<Environment> {
             algorithm: Some(Algorithm::Library),
             ..Environment::default()
         })
+    })
+}
+
+/// The same for Triton's image. Users have copies of the real one, so only AWS's own name counts, and only for a model.
+pub(crate) fn triton(image: &str, folder: Option<&std::path::Path>) -> Option<Environment> {
+    let Reference { host, repository, digest, .. } = Reference::parse(image).ok()?;
+    let is_of_aws =
+        |it: &String| host.as_ref().is_some_and(|host| host.starts_with(&format!("{it}.dkr.ecr")));
+    let is_named = repository == python::triton::IMAGE && digest.is_none();
+    (is_named && TABLE.triton_accounts.iter().any(is_of_aws)).then(|| Environment {
+        packages: vec![python::triton::requirements(folder), "pip".into()],
+        note: Some(format!(
+            "Cohort's own server replaces {image}; to run that image, give it another name"
+        )),
+        ..Environment::default()
     })
 }
 

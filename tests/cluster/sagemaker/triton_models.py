@@ -9,7 +9,8 @@ import sys
 import boto3
 import numpy
 import tritonclient.http as triton
-from support import ROLE, cluster, pack, put, sagemaker
+from support import ROLE, cluster, pack, put, refused, sagemaker, same
+from tritonclient.utils import np_to_triton_dtype
 
 PYTHON = """import triton_python_backend_utils as pb, own
 class TritonPythonModel:
@@ -20,21 +21,27 @@ EXPORT = """import onnxruntime.datasets as data, shutil, torch
 shutil.copy(data.get_example("mul_1.onnx"), "graph/1/model.onnx")
 torch.jit.trace(torch.nn.ReLU(), torch.ones(1).half()).save("script/1/model.pt")"""
 SIDES = 'max_batch_size: 2 input {name: "x" data_type: TYPE_%s dims: 2} # A remark.\n'
-SIDES += 'output [{name: "y", data_type: TYPE_FP16, dims: [-1] %s}] '
+SIDES += 'output [{name: "y", data_type: TYPE_%s, dims: [-1]}] '
 STEP = '{model_name: "%s" input_map {key: "x" value: "%s"} output_map {key: "y" value: "%s"}}'
 STEPS = f"ensemble_scheduling {{step [{STEP % ('script', 'a', 'y')}, {STEP % ('call', 'x', 'a')}]}}"
 COUNT = "run = lambda pb, x: (x[0].as_numpy() == 'é'.encode()).astype('f2') * %d"
+ARRAYS = {
+    np_to_triton_dtype(it): numpy.array([[0, -1]]).astype(it)
+    for it in map(numpy.dtype, "?bhilBHILefd")
+}
+ARRAYS["STRING"] = numpy.array([[b"", b"\xff\0"]], object)
 FILES = {
-    "all/config.pbtxt": SIDES % ("STRING", "") + 'platform: "ensemble"' + STEPS,
-    "call/config.pbtxt": SIDES % ("STRING", "") + 'backend: "python"',
+    "all/config.pbtxt": SIDES % ("STRING", "FP16") + 'platform: "ensemble"' + STEPS,
+    "call/config.pbtxt": SIDES % ("STRING", "FP16") + 'backend: "python"',
     "call/1/own.py": f"run = lambda pb, x: {CALL}[0].as_numpy() - 1",
-    "count/config.pbtxt": SIDES % ("STRING", "") + "version_policy {all {}}",
-    "script/config.pbtxt": SIDES % ("FP16", 'label_filename: "names"'),
-    "script/names": "first\nsecond\n",
+    "count/config.pbtxt": SIDES % ("STRING", "FP16") + "version_policy {all {}}",
+    "script/config.pbtxt": SIDES % ("FP16", "FP16"),
+    **{f"{kind}/config.pbtxt": SIDES % (kind, kind) for kind in ARRAYS},
+    **{f"{kind}/1/own.py": "run = lambda pb, x: x[0].as_numpy()[:, ::-1]" for kind in ARRAYS},
     **{f"count/{version}/own.py": COUNT % (version + 2) for version in (1, 10)},
-    **{f"{place}/model.py": PYTHON for place in ("call/1", "count/1", "count/10")},
     **dict.fromkeys(["graph/1/model.onnx", "script/1/model.pt"], ""),
 }
+FILES |= {name.replace("own", "model"): PYTHON for name in FILES if name.endswith("own.py")}
 root = pathlib.Path(sys.argv[-1]).with_name("models")
 for name, text in FILES.items():
     (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -45,34 +52,48 @@ os.environ["PATH"] = f"{os.path.dirname(python)}:{os.environ['PATH']}"
 url = cluster("deploy", str(root), "--name", "models")[-1]["url"]
 client = triton.InferenceServerClient(url.removeprefix("http://").removesuffix("/invocations"))
 assert client.is_server_ready() and not client.is_model_ready("count", "2")
-assert client.get_model_metadata("count")["versions"] == ["1", "10"]
-assert client.get_model_config("graph")["input"][0]["dims"] == [3, 2]
-texts = triton.InferInput("x", [1, 2], "BYTES").set_data_from_numpy(numpy.array([["a", "é"]], "O"))
-assert client.infer("count", [texts]).as_numpy("y").tolist() == [[0, 12]]
-best = client.infer("all", [texts], outputs=[triton.InferRequestedOutput("y", class_count=1)])
-assert best.as_numpy("y").tolist() == [[b"2.000000:1:second"]]
+same(client.get_model_metadata("count")["versions"], ["1", "10"])
+same(client.get_model_config("graph")["input"][0]["dims"], [3, 2])
+texts = numpy.array([["a", "é"]], object)
+cases = [("count", texts, [[0, 12]]), ("all", texts, [[0, 2]])]
+for name, array, expected in cases + [
+    (kind, it, it[:, ::-1].tolist()) for kind, it in ARRAYS.items()
+]:
+    given = triton.InferInput("x", [1, 2], np_to_triton_dtype(array.dtype)).set_data_from_numpy(
+        array
+    )
+    same(client.infer(name, [given]).as_numpy("y").tolist(), expected)
 
 put("graph.tar", pack({"graph/1/model.onnx": (root / "graph/1/model.onnx").read_bytes()}))
-image = {"Image": "x/sagemaker-tritonserver:23.02-py3", "ModelDataUrl": "s3://mine/graph.tar"}
-sagemaker.create_model(ModelName="graph", ExecutionRoleArn=ROLE, PrimaryContainer=image)
+for name, account in (("graph", "785573368785"), ("own", "123456789012")):
+    image = f"{account}.dkr.ecr.us-east-1.amazonaws.com/sagemaker-tritonserver:23.02-py3"
+    container = {"Image": image, "ModelDataUrl": "s3://mine/graph.tar"}
+    sagemaker.create_model(ModelName=name, ExecutionRoleArn=ROLE, PrimaryContainer=container)
 cluster("deploy", "graph")
-runtime = boto3.client("sagemaker-runtime")
-for change, size, expected in [
-    ({}, 24, '"data":[0.0,2.0,6.0,12.0,20.0,30.0]'),
-    ({"shape": [2, 3]}, 24, "input `X` of model `graph` has the shape [2, 3], expected [3, 2]"),
-    ({"datatype": "INT32"}, 24, "has the type INT32, expected FP32"),
-    ({"name": "x"}, 24, "has no input `x`: expected X"),
-    ({}, 20, "has 20 bytes, expected 24"),
+assert "Cohort's own server replaces" in str(cluster("logs", "graph"))
+assert "COHORT_IMAGE" not in str(cluster("get", "model", "own"))
+call = boto3.client("sagemaker-runtime").invoke_endpoint
+one = {"name": "X", "datatype": "FP32", "shape": [3, 2], "data": [*range(6)]}
+answer = json.load(call(EndpointName="graph", Body=json.dumps({"inputs": [one]}))["Body"])
+same(answer["outputs"][0]["data"], [0, 2, 6, 12, 20, 30])
+for change, expected in [
+    ({"shape": [2, 3]}, "input `X` of model `graph` has the shape [2, 3], expected [3, 2]"),
+    ({"datatype": "INT32"}, "has the type INT32, expected FP32"),
+    ({"name": "x"}, "has no input `x`: expected X"),
+    ({"parameters": {"binary_data_size": 20}}, "has 20 bytes, expected 24"),
 ]:
-    one = {"name": "X", "datatype": "FP32", "shape": [3, 2], **change}
-    head = json.dumps({"inputs": [one | {"parameters": {"binary_data_size": size}}]})
+    head = json.dumps({"inputs": [one | change]})
     kind = f"application/vnd.sagemaker-triton.binary+json;json-header-size={len(head)}"
-    body = head.encode() + numpy.arange(size / 4, dtype="f4").tobytes()
-    try:
-        answer = runtime.invoke_endpoint(EndpointName="graph", ContentType=kind, Body=body)
-        found = answer["Body"].read().decode()
-    except runtime.exceptions.ModelError as error:
-        found = str(error)
-    assert expected in found, found
-(root / "all/config.pbtxt").write_text('platform: "tensorrt_plan"')
-cluster("serve", str(root), "--listen", "127.0.0.1:0", fails_with="`tensorrt` is not supported")
+    refused(
+        expected,
+        call,
+        EndpointName="graph",
+        ContentType=kind,
+        Body=head + "0" * 20 * ("parameters" in change),
+    )
+for text, expected in [
+    ('platform: "tensorrt_plan"', "`tensorrt` is not supported"),
+    ("\ninput: 3", "line 2: found `3`"),
+]:
+    (root / "BOOL/config.pbtxt").write_text(text)
+    cluster("serve", str(root), "--listen", "127.0.0.1:0", fails_with=expected)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 FILES = {"onnxruntime": "model.onnx", "pytorch": "model.pt", "python": "model.py"}
 PLATFORMS = {"onnxruntime": "onnxruntime_onnx", "pytorch": "pytorch_libtorch"}
+LISTS = ("requirements.txt", "code/requirements.txt")
 
 
 def load(model: Model) -> Onnx | TorchScript | Python | Ensemble:
@@ -60,10 +61,11 @@ class Onnx:
             found = {it.name: self.described(it, own["max_batch_size"] > 0) for it in nodes}
             own[side] = own[side] or list(found.values())
             for one in own[side]:
-                if found.get(one["name"], {}).get("data_type") != one.get("data_type"):
+                if found.get(one["name"], {}).get("data_type") != one["data_type"]:
                     has = ", ".join(f"`{name}` ({it['data_type']})" for name, it in found.items())
-                    given = f"`{one['name']}` ({one.get('data_type')})"
+                    given = f"`{one['name']}` ({one['data_type']})"
                     raise Unusable(f"{config.FILE} has the {side} {given}, but the graph has {has}")
+        config.refuse_unsupported(own)
 
     def described(self, node: Any, is_batch: bool) -> config.Config:
         kind = node.type.removeprefix("tensor(").removesuffix(")").upper()
@@ -102,7 +104,7 @@ class TorchScript:
                 raise Unusable(f"the inputs {[*inputs]} do not fit the arguments {names}")
             self.arguments = {name: names[at] for name, at in inputs.items()}
         self.outputs = places(own["output"])
-        self.types = {it["name"]: it.get("data_type", "") for it in own["output"]}
+        self.types = {it["name"]: it["data_type"] for it in own["output"]}
 
     def convert(self, array: Any) -> Any:
         if array.dtype == object:
@@ -127,9 +129,9 @@ class TorchScript:
 
 class Python:
     def __init__(self, model: Model, path: Path, is_gpu: bool) -> None:
-        has_list = (model.repository.root / "requirements.txt").exists()
+        has_list = any(model.repository.root.joinpath(it).exists() for it in LISTS)
         if "EXECUTION_ENV_PATH" in model.config["parameters"] and not has_list:
-            advice = "list its packages in a requirements.txt at the top of the repository"
+            advice = "list its packages in a requirements.txt, as the guide to Triton says"
             raise Unusable(f"the environment in EXECUTION_ENV_PATH is not used: {advice}")
         self.model, self.modules = model, dict[str, Any]()
         sys.modules["triton_python_backend_utils"] = utils
@@ -173,16 +175,15 @@ class Ensemble:
         known = {it["name"] for it in model.config["input"]}
         while ready := [it for it in left if known >= set(it.get("input_map", {}).values())]:
             left.remove(step := ready[0])
-            member = model.repository.find(step["model_name"], step.get("model_version", -1))
+            member = model.repository.find(
+                step.get("model_name", ""), step.get("model_version", -1)
+            )
             inputs, outputs = step.get("input_map", {}), step.get("output_map", {})
             member.check_names("input", inputs, member.inputs)
             member.check_names("output", outputs, member.outputs)
             if twice := known & set(outputs.values()):
                 raise Unusable(f"the tensor `{min(twice)}` has two sources")
             known.update(outputs.values())
-            model.labels |= {
-                outputs[it]: member.labels[it] for it in outputs.keys() & member.labels
-            }
             self.steps.append((member, inputs, outputs))
         needed = {name for step in left for name in step["input_map"].values()}
         if missing := (needed | {it["name"] for it in model.config["output"]}) - known:

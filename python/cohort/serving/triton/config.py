@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from ..script import Unusable
+from . import tensors
 
 Config = dict[str, Any]
 
@@ -22,7 +24,20 @@ FIELDS = {"name", "platform", "backend", "version_policy", "max_batch_size", "in
 FIELDS |= {"ensemble_scheduling", "instance_group", "default_model_filename", "parameters"}
 FIELDS |= {"optimization", "dynamic_batching", "model_warmup", "response_cache", "metric_tags"}
 FIELDS |= {"model_metrics", "cc_model_filenames", "model_transaction_policy", "data_type", "dims"}
-FIELDS |= {"reshape", "format", "optional", "allow_ragged_batch", "label_filename"}
+FIELDS |= {"reshape", "format", "optional", "allow_ragged_batch", "label_filename", "latest", "all"}
+FIELDS |= {"specific", "model_name", "model_version", "input_map", "output_map"}
+# What the fields must have that are read here.
+FORMS = [
+    ("a whole number", r"-?\d+", "max_batch_size dims shape versions num_versions model_version"),
+    ("a text in quotes", "[\"'].+", "name platform backend key model_name default_model_filename"),
+    (
+        "`{`",
+        "[{<]",
+        "input output reshape instance_group ensemble_scheduling step " + " ".join(MAPS),
+    ),
+    ("`{`", "[{<]", "version_policy latest specific model_transaction_policy"),
+]
+FORM_OF = {name: (pattern, text) for text, pattern, names in FORMS for name in names.split()}
 
 
 class Parser:
@@ -48,9 +63,9 @@ class Parser:
         while self.peek() != end:
             name = self.take(r"[a-z_]\w*", f"a field or `{end}`" if end else "a field")
             self.skip(":")
-            for value in self.values():
+            for value in self.values(name):
                 if name in MAPS:
-                    fields.setdefault(name, {})[value["key"]] = value.get("value", "")
+                    fields.setdefault(name, {})[value.get("key", "")] = value.get("value", "")
                 elif name in LISTS:
                     fields.setdefault(name, []).append(value)
                 elif fields.setdefault(name, value) is not value and name in FIELDS:
@@ -59,21 +74,20 @@ class Parser:
         self.skip(*CLOSING.values())
         return fields
 
-    def values(self) -> list[Any]:
+    def values(self, name: str) -> Iterator[Any]:
         if not self.skip("["):
-            return [self.value()]
-        found = []
+            yield self.value(name)
+            return
         while not self.skip("]"):
-            found.append(self.value())
+            yield self.value(name)
             self.skip(",")
-        return found
 
-    def value(self) -> Any:
-        if self.peek() in CLOSING:
-            return self.message(CLOSING[self.left.pop()[0]])
-        word = self.take(r"""["'].+|[\w.+-]+""", "a value")
+    def value(self, name: str) -> Any:
+        word = self.take(*FORM_OF.get(name, (r"""["'].+|[\w.+-]+|[{<]""", "a value")))
+        if word in CLOSING:
+            return self.message(CLOSING[word])
         if word[0] in "\"'":
-            rest = self.value() if self.peek().startswith(('"', "'")) else ""
+            rest = self.value(name) if self.peek().startswith(('"', "'")) else ""
             return ast.literal_eval(word) + rest
         if re.fullmatch(r"-?\d+", word):
             return int(word)
@@ -83,7 +97,9 @@ class Parser:
 def read(folder: Path, name: str = "") -> Config:
     """The configuration of a model, with the defaults. It may have no file."""
     path = folder / FILE
-    given = Parser(path.read_text("utf-8-sig", "replace")).message() if path.exists() else {}
+    data = path.read_bytes() if path.exists() else b""
+    encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+    given = Parser(data.decode(encoding, "replace")).message()
     config: Config = {"platform": "", "backend": "", "max_batch_size": 0, "parameters": {}}
     config |= {"input": [], "output": [], "instance_group": [], "default_model_filename": ""}
     config |= {"version_policy": {"latest": {"num_versions": 1}}, **given}
@@ -91,12 +107,19 @@ def read(folder: Path, name: str = "") -> Config:
 
 
 def refuse_unsupported(config: Config) -> None:
-    used = [field for it in config["input"] + config["output"] for field in it if it[field]]
-    lacking = [field for field in (*config, *used) if field not in FIELDS]
+    sides, steps = config["input"] + config["output"], config.get("ensemble_scheduling", {})
+    parts = (config, config["version_policy"], *sides, *steps.get("step", []))
+    lacking = [name for it in parts for name in it if name not in FIELDS and it[name] is not False]
     if config.get("model_transaction_policy", {}).get("decoupled"):
         lacking.append("decoupled")
     if lacking:
         raise Unusable(f"{FILE} has `{lacking[0]}`, which is misspelt or not supported")
+    for one in sides:
+        if one.get("data_type") not in tensors.OF_CONFIG or not (
+            one.get("name") and one.get("dims")
+        ):
+            text = f"`name`, `dims`, and a `data_type` of {', '.join(tensors.OF_CONFIG)}"
+            raise Unusable(f"the tensor {one} needs {text}")
 
 
 def versions(folder: Path, config: Config) -> dict[int, Path]:
@@ -108,7 +131,7 @@ def versions(folder: Path, config: Config) -> dict[int, Path]:
     if "specific" in policy:
         chosen = policy["specific"].get("versions", [])
     elif "all" not in policy:
-        chosen = chosen[-policy["latest"].get("num_versions", 1) :]
+        chosen = chosen[-policy.get("latest", {}).get("num_versions", 1) :]
     if not chosen or not found.keys() >= set(chosen):
         wanted = ", ".join(f"`{it}`" for it in chosen) or "such as `1`"
         raise Unusable(f"found the versions {sorted(found)}, expected the folders {wanted}")

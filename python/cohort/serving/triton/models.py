@@ -25,19 +25,12 @@ class Model:
         self.repository, self.name, self.version, self.path = repository, name, version, path
         self.folder = repository.folders[name]
         self.config = config.read(self.folder, name)
-        self.labels: dict[str, list[str]] = {}
         self.backend = backends.load(self)
         self.is_batch: bool = self.config["max_batch_size"] > 0
         self.inputs = {it["name"]: it for it in self.config["input"]}
         self.outputs = {it["name"]: it for it in self.config["output"]}
         if not self.outputs:
             raise Unusable(f"expected a {config.FILE} with `input` and `output`")
-        for one in self.config["input"] + self.config["output"]:
-            if one.get("data_type") not in tensors.OF_CONFIG or not one.get("dims"):
-                types = ", ".join(tensors.OF_CONFIG)
-                raise Unusable(f"`{one['name']}` needs `dims`, and a `data_type` of {types}")
-            if file := one.get("label_filename"):
-                self.labels[one["name"]] = (self.folder / file).read_text("utf-8").splitlines()
 
     def describe(self, tensor: config.Config) -> dict[str, Any]:
         kind, shape = tensors.OF_CONFIG[tensor["data_type"]], [-1] * self.is_batch + tensor["dims"]

@@ -17,7 +17,7 @@ from .models import Model, Repository
 
 BINARY = "application/vnd.sagemaker-triton.binary+json;json-header-size="
 ROUTE = re.compile(r"/v2/models/([^/]+)(?:/versions/(\d{1,18}))?(|/ready|/config|/infer)")
-EXTENSIONS = ["classification", "binary_tensor_data", "model_configuration"]
+EXTENSIONS = ["binary_tensor_data", "model_configuration"]
 DEFAULT = "SAGEMAKER_TRITON_DEFAULT_MODEL_NAME"
 
 
@@ -51,7 +51,8 @@ class Server:
         except Unusable as error:
             status, text = 500, str(error)
         except Exception as error:  # noqa: BLE001
-            status, text = 500, log(error).strip().splitlines()[-1]
+            # The last exception of the traceback. Those of ONNX Runtime have several lines.
+            status, text = 500, " ".join(re.split(r"\n(?=[\w.]+: )", log(error))[-1].split())
         return [(status, (json.dumps({"error": text}), JSON))]
 
     def route(self, head: Head, body: bytes) -> Answer:
@@ -61,9 +62,7 @@ class Server:
         if not path:
             if len(self.defaults) > 1:
                 names = ", ".join(it.name for it in self.defaults)
-                raise Refused(
-                    400, f"name one of {names} in {DEFAULT}, or use /v2/models/NAME/infer"
-                )
+                raise Refused(400, f"name one of {names} in {DEFAULT}, or in /v2/models/NAME/infer")
             return infer(self.defaults[0], head["content_type"], body)
         if path == "/v2":
             return json.dumps({"name": "cohort", "version": "2", "extensions": EXTENSIONS}), JSON
@@ -92,9 +91,7 @@ def read(content_type: str, body: bytes) -> tuple[dict[str, Any], tensors.Arrays
     """The JSON of a request, and its inputs."""
     size = content_type.replace(" ", "").partition(BINARY)[2] or str(len(body))
     if not re.fullmatch(r"[0-9]{1,18}", size) or not 0 < (end := int(size)) <= len(body):
-        raise Refused(
-            400, f"the size of the JSON is {size:.40}, but the body has {len(body)} bytes"
-        )
+        raise Refused(400, f"the JSON's size is {size:.40}, but the body has {len(body)} bytes")
     try:
         request = json.loads(body[:end])
     except (ValueError, RecursionError) as error:
@@ -122,17 +119,14 @@ def read(content_type: str, body: bytes) -> tuple[dict[str, Any], tensors.Arrays
 def infer(model: Model, content_type: str, body: bytes) -> Answer:
     request, arrays = read(content_type, body)
     wishes = {it["name"]: it.get("parameters", {}) for it in request.get("outputs", [])}
-    if any("shared_memory_region" in it for it in wishes.values()):
-        raise Refused(400, "shared memory is not supported: ask for binary outputs")
+    if lacking := {"shared_memory_region", "classification"} & set().union(*wishes.values()):
+        raise Refused(400, f"`{min(lacking)}` is not supported: ask for the output as it is")
     about = {"request_id": request.get("id", ""), "parameters": request.get("parameters", {})}
     is_binary = about["parameters"].pop("binary_data_output", False)
     outputs, parts = [], []
     for name, array in model.infer(arrays, list(wishes), about).items():
-        wish = wishes.get(name, {})
-        if count := wish.get("classification"):
-            array = tensors.classes(array, count, model.labels.get(name, []), model.is_batch)
         output = {"name": name, "datatype": tensors.type_of(array), "shape": array.shape}
-        if wish.get("binary_data", is_binary):
+        if wishes.get(name, {}).get("binary_data", is_binary):
             parts.append(tensors.pack(array))
             output["parameters"] = {"binary_data_size": len(parts[-1])}
         else:

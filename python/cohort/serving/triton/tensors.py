@@ -95,18 +95,3 @@ def read(given: dict[str, Any], binary: bytes | None) -> Any:
         return array.reshape(shape)
     except (ValueError, OverflowError) as error:
         raise Refused(400, f"input `{given['name']}` {error}") from None
-
-
-def classes(array: Any, count: Any, labels: list[str], is_batch: bool) -> Any:
-    """The best classes of each row, as `SCORE:INDEX:LABEL`."""
-    if type(count) is not int or count < 1 or array.dtype.kind not in "iuf":
-        found = f"{count!r:.20} and {type_of(array)}"
-        raise Refused(400, f"classification needs a count and an output of numbers: found {found}")
-    found_rows = []
-    for row in array if is_batch else [array]:
-        scores = row.ravel()
-        best = numpy.argsort(-scores.astype(float), kind="stable")[:count]
-        form = "{:f}:{}" if array.dtype.kind == "f" else "{}:{}"
-        parts = [[form.format(scores[at], at), *labels[at : at + 1]] for at in best]
-        found_rows.append([":".join(filter(None, it)).encode() for it in parts])
-    return numpy.array(found_rows if is_batch else found_rows[0], object)
