@@ -9,7 +9,6 @@ use std::{fs, io};
 
 use coordinator_core::rights::{is_built_in, jumpstart_key};
 use flate2::write::GzEncoder;
-use python::Library;
 use serde_json::{Value, json};
 
 use crate::catalogue::{CLASSIFIER, Catalogue, Entry, GENERATION, untrained};
@@ -85,22 +84,15 @@ pub(crate) fn object(catalogue: &Catalogue, uri: &str) -> io::Result<Option<Vec<
 }
 
 fn specification(id: &str, listed: &Listed) -> Value {
-    let of_library = |name| {
-        let all = Library::named(name).into_iter().flat_map(|it| &it.schema.hyperparameters);
-        Vec::from_iter(
-            all.filter(|it| !it.ignored).map(|it| (it.name.clone(), it.default.to_string())),
-        )
-    };
-    let (hosting, training, defaults) = match *listed {
+    let (hosting, training, folder) = match *listed {
         Listed::Trees(name, problem) => {
             let image = format!("built-in/{name}:{problem}");
-            (image.clone(), image, of_library(name))
+            (image.clone(), image, format!("algorithms/{name}"))
         }
-        Listed::Entry(entry) if entry.task == GENERATION => {
-            (image_of(entry), LORA.0.into(), defaults_of_lora())
-        }
-        Listed::Entry(entry) => {
-            (image_of(entry), format!("built-in/{CLASSIFIER}"), of_library(CLASSIFIER))
+        Listed::Entry(it) if it.task == GENERATION => (image_of(it), LORA.0.into(), LORA.1.into()),
+        Listed::Entry(it) => {
+            let folder = format!("algorithms/{}", CLASSIFIER.replace('-', "_"));
+            (image_of(it), format!("built-in/{CLASSIFIER}"), folder)
         }
     };
     let variants = |image: String| {
@@ -108,16 +100,13 @@ fn specification(id: &str, listed: &Listed) -> Value {
         let families = instances::names().filter_map(|name| name.split('.').nth(1));
         json!({ "variants": BTreeMap::from_iter(families.map(|name| (name, &image))) })
     };
-    let hyperparameters = defaults.into_iter().filter(|(_, default)| !default.is_empty()).map(
-        |(name, default)| json!({ "name": name, "type": "text", "default": default, "scope": "algorithm" }),
-    );
     let mut all = json!({
         "model_id": id,
         "version": VERSIONS[VERSIONS.len() - 1],
         "min_sdk_version": "2.0.0",
         "resource_name_base": id,
         "training_supported": true,
-        "hyperparameters": Vec::from_iter(hyperparameters),
+        "hyperparameters": hyperparameters(&folder),
         "training_artifact_key": SCRIPTS,
         "training_script_key": SCRIPTS,
         "hosting_artifact_key": SCRIPTS,
@@ -160,14 +149,19 @@ fn of_entry(entry: &Entry) -> Value {
     })
 }
 
-fn defaults_of_lora() -> Vec<(String, String)> {
-    let schema = python::file(&format!("{}/schema.toml", LORA.1)).unwrap_or_default();
+/// Those of the schema in a folder of `python/cohort`.
+fn hyperparameters(folder: &str) -> Value {
+    let schema = python::file(&format!("{folder}/schema.toml")).unwrap_or_default();
     let schema: Value = toml::from_str(schema).unwrap_or_default();
-    let default = |(name, rule): (&String, &Value)| {
-        let value = rule.get("default")?;
-        Some((name.clone(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
+    let describe = |(name, rule): (&String, &Value)| {
+        let default = rule.get("default").unwrap_or(&rule["options"][0]);
+        let text = default.as_str().map_or_else(|| default.to_string(), str::to_owned);
+        // The SDK accepts those of the other scope, but sends no default for them.
+        let is_sent = !default.is_null() && !text.is_empty() && rule["ignored"] != true;
+        let scope = if is_sent { "algorithm" } else { "container" };
+        json!({ "name": name, "type": "text", "default": text, "scope": scope })
     };
-    schema["hyperparameters"].as_object().into_iter().flatten().filter_map(default).collect()
+    schema["hyperparameters"].as_object().into_iter().flatten().map(describe).collect()
 }
 
 /// As at AWS, the id decides about the form of a language model's answers.

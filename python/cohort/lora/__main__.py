@@ -80,7 +80,7 @@ def settings_of(job: Job, base: str, channels: list[str]) -> dict[str, Any]:
         # JumpStart cuts long examples. Here the log names them.
         "allow_skipped": True,
         "model.from": base,
-        "batch.global": given["per_device_train_batch_size"],
+        "batch.global": given["per_device_train_batch_size"] * given["gradient_accumulation_steps"],
         "batch.lanes": 1,
         "stop.max_epochs": given["epoch"],
         "resources.threads_per_rank": job.threads,

@@ -24,7 +24,10 @@ manifest = boto3.client("s3").get_object(
 assert TINY in {it["model_id"] for it in json.load(manifest["Body"])}
 tunable = list_jumpstart_models("training_supported == true")
 assert TINY in tunable and "our-llm-closed" not in tunable, tunable
-assert hyperparameters.retrieve_default(model_id=TINY, model_version="1.*")["lora_r"] == "8"
+named = {"model_id": TINY, "model_version": "1.*"}
+usual = hyperparameters.retrieve_default(**named)
+assert usual["lora_r"] == "8" and "enable_fsdp" not in usual, usual
+hyperparameters.validate(hyperparameters=usual | {"enable_fsdp": "True"}, **named)
 
 for entry, words in [
     ("our-llm-closed", "is gated"),
@@ -38,7 +41,6 @@ for entry, words in [
         raise AssertionError(f"{entry} is deployed")
 
 # The older way, in which the SDK packs the script with the model.
-named = {"model_id": TINY, "model_version": "*"}
 model = Model(
     image_uris.retrieve(None, None, image_scope="inference", instance_type="ml.m5.large", **named),
     model_uris.retrieve(model_scope="inference", **named),
