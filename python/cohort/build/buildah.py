@@ -1,5 +1,6 @@
 """Runs buildah with a storage of its own. `worker/src/exec/build.rs` has made this process root in its namespace."""
 
+import contextlib
 import fcntl
 import json
 import os
@@ -12,123 +13,105 @@ from collections.abc import Callable
 from pathlib import Path
 
 from . import BuildError
+from .dockerfile import Progress
+from .registry import Place, Registry, host_of
 
 CACHE_SECONDS = 14 * 24 * 3600
 # The cache is also emptied if less than this part of the disk is free.
 FREE_MIN = 0.05
-
-
-def has_one_user() -> bool:
-    return Path("/proc/self/uid_map").read_text().split()[2:] == ["1"]
+NOISE = re.compile(r"[0-9a-f]{64}|subprocess exited with status \d+")
+Reword = Callable[[str], str]
 
 
 class Buildah:
-    def __init__(self, scratch: Path, logins: dict[str, str]) -> None:
+    def __init__(self, scratch: Path, registry: Registry) -> None:
         if not shutil.which("buildah"):
             raise BuildError(
                 f"buildah is not installed on `{os.uname().nodename}`: install it there, such as with "
                 "`apt install buildah`, or choose another host with --host-label"
             )
-        self.scratch = scratch
-        self.logins = scratch / "auth.json"
-        self.logins.write_text(
-            json.dumps({"auths": {host: {"auth": login} for host, login in logins.items()}})
-        )
-        cache = self.hold(Path(os.environ["COHORT_BUILD_CACHE"]))
-        storage = scratch / "storage.conf"
-        settings = {
-            "driver": driver(cache),
-            "graphroot": str(cache / "layers"),
-            "runroot": str(cache / "run"),
-        }
-        lines = [
-            f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()
-        ]
-        storage.write_text("\n".join(["[storage]", *lines]))
-        self.variables = os.environ | {
-            "CONTAINERS_STORAGE_CONF": str(storage),
-            "TMPDIR": str(scratch),
-        }
-        self.program = [
-            "buildah",
-            "--root",
-            settings["graphroot"],
-            "--runroot",
-            settings["runroot"],
-        ]
-        if has_one_user():
-            self.variables |= {"XDG_RUNTIME_DIR": str(scratch)}
+        self.scratch, self.host = scratch, registry.host
+        logins = {"auths": {registry.host: {"auth": registry.login}}}
+        (scratch / "auth.json").write_text(json.dumps(logins))
+        self.at_cluster = ["-q", "--tls-verify=false", f"--authfile={scratch}/auth.json"]
+        os.environ["TMPDIR"] = str(scratch)
+        self.has_one_user = Path("/proc/self/uid_map").read_text().split()[2:] == ["1"]
+        if self.has_one_user:
+            os.environ.setdefault("XDG_RUNTIME_DIR", str(scratch))
+        cache = hold(Path(os.environ["COHORT_BUILD_CACHE"]))
+        # Overlays are much faster than copies, but not every file system can hold them.
+        for driver in ("overlay", "vfs"):
+            self.program = ["buildah", f"--storage-driver={driver}", f"--root={cache}/{driver}"]
+            self.program.append(f"--runroot={cache}/{driver}-run")
+            tried = subprocess.run([*self.program, "containers"], capture_output=True, check=False)
+            if tried.returncode == 0:
+                break
 
-    def hold(self, cache: Path) -> Path:
-        """Keeps other builds from emptying the cache while this one runs."""
-        cache.parent.mkdir(0o700, parents=True, exist_ok=True)
-        # It stays open until the process ends.
-        lock = os.open(f"{cache}.lock", os.O_CREAT | os.O_RDWR, 0o600)
-        disk, made = shutil.disk_usage(cache.parent), cache / "made"
-        if made.exists() and (
-            time.time() - made.stat().st_mtime > CACHE_SECONDS or disk.free < disk.total * FREE_MIN
-        ):
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(cache)
-            except BlockingIOError:
-                pass
-        fcntl.flock(lock, fcntl.LOCK_SH)
-        cache.mkdir(0o700, exist_ok=True)
-        if not made.exists():
-            made.touch()
-        return cache
-
-    def run(
-        self, words: list[str], failure: Callable[[str], str], shown: Callable[[str], str] = str
-    ) -> str:
+    def run(self, words: list[str], failure: Reword, shown: Reword = str) -> str:
         """Shows its output, and returns the last line. `failure` makes a message from buildah's."""
-        last, error = "", ""
-        pipe = subprocess.PIPE
-        with subprocess.Popen(
-            self.program + words, env=self.variables, stdout=pipe, stderr=subprocess.STDOUT
-        ) as child:
+        last, error, pipe = "", "", subprocess.PIPE
+        with subprocess.Popen(self.program + words, stdout=pipe, stderr=subprocess.STDOUT) as child:
             for line in (line.decode(errors="replace").rstrip() for line in child.stdout or []):
                 # buildah ends with its error, which must be told only once. A step can print such a line, too.
                 if error:
                     print(error, file=sys.stderr)
                 error = line if line.startswith("Error: ") else ""
-                if not error and not re.fullmatch(
-                    r"[0-9a-f]{64}|subprocess exited with status \d+", line
-                ):
+                if not error and not NOISE.fullmatch(line):
                     print(shown(line), file=sys.stderr)
                 last = line or last
         if child.returncode:
-            raise BuildError(
-                failure(
-                    last.removeprefix("Error: ") or f"buildah ended with code {child.returncode}"
-                )
-            )
+            error = error.removeprefix("Error: ") or f"buildah ended with code {child.returncode}"
+            raise BuildError(failure(error))
         return last
 
-    def at_cluster(self) -> list[str]:
-        return ["--tls-verify=false", "--authfile", str(self.logins)]
+    def pull(self, name: str, line: int, kept: Place | None, is_fresh: bool) -> str:
+        """Returns the id of a base image."""
+        start = f"line {line} of the Dockerfile: cannot fetch the image `{name}`: "
+        if kept:
+            words = ["pull", *self.at_cluster, f"docker://{self.host}/{kept[0]}@{kept[1]}"]
+            return self.run(words, lambda error: start + error)
+        host, policy = host_of(name), "always" if is_fresh else "missing"
+        remedy = "; check the name, or push such an image to the cluster"
+        if not name or (host or "").startswith("0" * 12 + "."):
+            raise BuildError(f"{start}the cluster keeps no such image{remedy}")
+        # The worker has asked `api/src/outside.rs`.
+        if os.environ.get("COHORT_OFFLINE") == "1" and (not host or ".amazonaws." in host):
+            raise BuildError(f"{start}the cluster keeps no such image, and is offline{remedy}")
+        words = ["pull", f"--policy={policy}", f"docker://{name if host else 'docker.io/' + name}"]
+        # The end of buildah's chain of errors is the cause.
+        return self.run(words, lambda error: start + ": ".join(error.split(": ")[-2:]) + remedy)
 
-    def for_steps(self) -> list[str]:
-        """The options for RUN, which then needs no container runtime."""
-        options = ["--isolation", "chroot"]
-        if has_one_user():
+    def build(self, text: str, options: list[str], progress: Progress) -> str:
+        """Returns the id of the image."""
+        (self.scratch / "Dockerfile").write_text(text)
+        words = ["build", f"--file={self.scratch}/Dockerfile", f"--iidfile={self.scratch}/id"]
+        # OCI's format would drop SHELL and HEALTHCHECK. With chroot, RUN needs no container runtime.
+        words += ["--format=docker", "--isolation=chroot", "--layers", "--pull=never", "--force-rm"]
+        if self.has_one_user:
             # apt checks whether it has really become another user.
             (self.scratch / "apt").write_text('APT::Sandbox::User "root";\n')
-            options += ["--volume", f"{self.scratch}/apt:/etc/apt/apt.conf.d/99cohort-build:ro"]
-        return options
+            words.append(f"--volume={self.scratch}/apt:/etc/apt/apt.conf.d/99cohort-build:ro")
+        self.run(words + options, progress.failure, progress.see)
+        return (self.scratch / "id").read_text()
+
+    def push(self, image: str, place: Place) -> str:
+        """Returns its digest."""
+        words = ["push", *self.at_cluster, f"--digestfile={self.scratch}/digest", image]
+        words.append(f"docker://{self.host}/{place[0]}:{place[1]}")
+        self.run(words, "cannot push the image: {}".format)
+        return (self.scratch / "digest").read_text()
 
 
-def driver(cache: Path) -> str:
-    """Overlays are much faster than copies, but not every file system can hold them."""
-    for known in ("overlay", "vfs"):
-        if (cache / "layers" / known).exists():
-            return known
-    for name in ("lower", "upper", "work"):
-        (cache / "probe" / name).mkdir(parents=True, exist_ok=True)
-    options = "lowerdir=lower,upperdir=upper,workdir=work" + ",userxattr" * has_one_user()
-    mount = f"mount -t overlay -o {options} overlay lower && umount lower"
-    tried = subprocess.run(
-        ["sh", "-c", mount], cwd=cache / "probe", capture_output=True, check=False
-    )
-    return "vfs" if tried.returncode else "overlay"
+def hold(cache: Path) -> Path:
+    """Empties the cache if that is due, and keeps other builds from doing so until this process ends."""
+    cache.parent.mkdir(0o700, parents=True, exist_ok=True)
+    lock = os.open(f"{cache}.lock", os.O_CREAT | os.O_RDWR, 0o600)
+    disk, age = shutil.disk_usage(cache.parent), time.time() - os.fstat(lock).st_mtime
+    if age > CACHE_SECONDS or disk.free < disk.total * FREE_MIN:
+        with contextlib.suppress(BlockingIOError, FileNotFoundError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(cache)
+            os.utime(lock)
+    fcntl.flock(lock, fcntl.LOCK_SH)
+    cache.mkdir(0o700, exist_ok=True)
+    return cache

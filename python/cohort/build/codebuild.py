@@ -8,6 +8,7 @@ from pathlib import Path
 
 from . import BuildError
 
+BUILD = "docker build -t $IMAGE_REPO_NAME:$IMAGE_TAG "
 # A build needs no login, and its image is in the registry at once.
 NEEDLESS = re.compile(r"echo\b|\$\(aws ecr get-login |docker (tag|push) ")
 
@@ -23,20 +24,11 @@ def unpack(source: Path, folder: Path) -> list[str]:
             # The last one of that name: the user's folder may have one, too.
             text = archive.read("buildspec.yml").decode(errors="replace")
     except (zipfile.BadZipFile, KeyError, StopIteration):
-        raise BuildError(
-            "the source is no zip file with a buildspec.yml: use `sm-docker build`"
-        ) from None
-    commands = [
-        line
-        for line in re.findall(r"^\s*- +(.*\S)", text, re.MULTILINE)
-        if not NEEDLESS.match(line)
-    ]
-    if len(commands) != 1 or not commands[0].startswith(
-        "docker build -t $IMAGE_REPO_NAME:$IMAGE_TAG "
-    ):
-        raise BuildError(
-            "only the buildspec.yml of `sm-docker build` runs here: use `cluster build` or `cluster run`"
-        )
+        text = ""
+    lines = re.findall(r"^\s*- +(.*\S)", text, re.MULTILINE)
+    commands = [line for line in lines if not NEEDLESS.match(line)]
+    if len(commands) != 1 or not commands[0].startswith(BUILD):
+        raise BuildError("expected a zip file with the buildspec.yml of `sm-docker build`")
     try:
         return shlex.split(os.path.expandvars(commands[0]))[2:]
     except ValueError as error:

@@ -2,13 +2,14 @@
 
 import re
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from . import BuildError
 
 VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:(:?[-+])([^{}]*))?\})")
 HEREDOC = re.compile(r"""(?:^|\s)<<-?["']?([A-Za-z_]\w*)""")
 SOURCE = re.compile(r"^--from=(.+)|^--mount=(?:.*,)?from=([^,]+)")
+STEP = re.compile(r"(?:\[(\d+)/\d+\] )?STEP \d+(?:/\d+)?: (.*)")
 
 
 @dataclass
@@ -21,6 +22,9 @@ class Instruction:
         first, *others = self.text.split()
         return [first.upper(), *others]
 
+    def tell(self, problem: str) -> str:
+        return f"line {self.line} of the Dockerfile: {problem}"
+
 
 @dataclass
 class Stage:
@@ -28,9 +32,9 @@ class Stage:
     # Its base image as it is written, and with the values of the arguments.
     written: str
     base: str
-    steps: list[Instruction] = field(default_factory=list)
+    steps: list[Instruction]
     # The images and stages that it uses, with their lines.
-    sources: dict[str, int] = field(default_factory=dict)
+    sources: dict[str, int]
 
 
 def instructions(text: str) -> list[Instruction]:
@@ -73,20 +77,15 @@ def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
         if verb == "FROM":
             image, *rest = [word for word in words if not word.startswith("--")] or [""]
             base = expand(image, values)
-            found.append(
-                Stage(rest[-1].lower() if rest else "", image, base, [], {base: step.line})
-            )
+            name = rest[-1].lower() if rest else ""
+            found.append(Stage(name, image, base, [], {base: step.line}))
         elif not found:
             if verb != "ARG":
-                raise BuildError(
-                    f"line {step.line} of the Dockerfile: found `{verb:.40}`, expected FROM or ARG"
-                )
+                raise BuildError(step.tell(f"found `{verb:.40}`, expected FROM or ARG"))
             try:
                 declared = [word.partition("=") for word in shlex.split(" ".join(words))]
             except ValueError as error:
-                raise BuildError(
-                    f"line {step.line} of the Dockerfile: {str(error).lower()}"
-                ) from None
+                raise BuildError(step.tell(str(error).lower())) from None
             for name, has_value, value in declared:
                 if has_value or name in arguments:
                     values[name] = arguments.get(name, expand(value, values))
@@ -95,14 +94,11 @@ def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
             if not word.startswith("--"):
                 break
             if source := SOURCE.match(word):
-                found[-1].sources.setdefault(
-                    expand(source[1] or source[2], arguments | values), step.line
-                )
+                name = expand(source[1] or source[2], arguments | values)
+                found[-1].sources.setdefault(name, step.line)
         found[-1].steps.append(step)
     if not found:
-        raise BuildError(
-            "the Dockerfile has no FROM: begin it with the base image, or with `FROM scratch`"
-        )
+        raise BuildError("the Dockerfile has no FROM: begin it with its base, or with FROM scratch")
     return found
 
 
@@ -123,3 +119,30 @@ def bases(found: list[Stage], target: str | None) -> dict[str, int]:
             elif source != "scratch":
                 images[source] = line
     return images
+
+
+class Progress:
+    """Follows buildah's output, to know the line of the step that fails."""
+
+    def __init__(self, found: list[Stage], ids: dict[str, str]) -> None:
+        self.names = {known: name for name, known in ids.items()}
+        self.left = [list(stage.steps) for stage in found]
+        self.step: Instruction | None = None
+
+    def see(self, line: str) -> str:
+        """Returns the line with the names of the base images, in place of their ids."""
+        found = STEP.fullmatch(line)
+        if not found or not 1 <= int(found[1] or 1) <= len(self.left):
+            return line
+        steps, words = self.left[int(found[1] or 1) - 1], found[2].split()
+        self.step = next((step for step in steps if step.words[1:] == words[1:]), None)
+        if self.step:
+            steps.remove(self.step)
+        return re.sub("[0-9a-f]{64}", lambda it: self.names.get(it[0], it[0]), line)
+
+    def failure(self, error: str) -> str:
+        if not self.step or not error.startswith("building at STEP"):
+            return error
+        text, code = " ".join(self.step.words), re.search(r"exit status (\d+)$", error)
+        why = f"exited with code {code[1]}" if code else "failed: " + error.partition('": ')[2]
+        return self.step.tell(f"`{text[:100]}{'…' * (len(text) > 100)}` {why}")

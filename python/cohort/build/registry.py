@@ -1,4 +1,4 @@
-"""The cluster's registry, through the tunnel of the worker."""
+"""The cluster's registry, through the tunnel of the worker. The key of the task decides the project."""
 
 import base64
 import hashlib
@@ -7,17 +7,14 @@ import os
 import re
 import urllib.error
 import urllib.request
-from typing import Any
 
 from . import BuildError
 
 # As `Reference::is_of_cluster`.
-ECR = re.compile(r"0{12}\.dkr\.ecr\.[a-z0-9-]+\.amazonaws\.com(\.cn)?/")
+ECR = re.compile(r"^0{12}\.dkr\.ecr\.[^/]+/")
 NAME = re.compile(r"([a-z0-9][a-z0-9._/-]*)(?::(\w[\w.-]*))?(?:@(sha256:[0-9a-f]{64}))?")
-TYPES = (
-    "application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json, "
-    "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json"
-)
+# A repository, and a tag or a digest.
+Place = tuple[str, str]
 
 
 def host_of(name: str) -> str | None:
@@ -26,71 +23,56 @@ def host_of(name: str) -> str | None:
 
 
 class Registry:
-    def __init__(self, project: str | None, address: str | None) -> None:
+    def __init__(self, address: str | None) -> None:
         """`address`: the host and port at which the user reaches it."""
-        self.url = os.environ.pop("COHORT_REGISTRY_URL")
+        self.url, self.address = os.environ.pop("COHORT_REGISTRY_URL"), address
         self.host = self.url.partition("://")[2]
-        self.login = base64.b64encode(
-            f"build:{os.environ.pop('COHORT_REGISTRY_PASSWORD')}".encode()
-        ).decode()
-        self.end = f"--in-{project}" if project else ""
-        self.address = address
+        password = os.environ.pop("COHORT_REGISTRY_PASSWORD")
+        self.login = base64.b64encode(f"build:{password}".encode()).decode()
 
-    def place(self, name: str) -> tuple[str, str] | None:
-        """The repository, and the tag or digest. `None`: the name is not one of the cluster."""
-        name = ECR.sub("", name.removeprefix(f"{self.address}/") if self.address else name)
+    def place(self, name: str) -> Place | None:
+        """`None`: the name is not one of the cluster."""
+        name = ECR.sub("", name.removeprefix(f"{self.address}/"))
         found = None if host_of(name) else NAME.fullmatch(name)
-        if not found:
-            return None
-        return found[1] + ("" if "--in-" in found[1] else self.end), found[3] or found[
-            2
-        ] or "latest"
+        return (found[1], found[3] or found[2] or "latest") if found else None
+
+    def tag(self, name: str) -> Place:
+        if place := self.place(name):
+            return place
+        raise BuildError(
+            f"found the image name `{name}`, expected NAME[:TAG] with a lowercase NAME"
+        )
 
     def request(self, path: str, body: bytes | None = None) -> bytes | None:
         """GET, or PUT of a manifest. `None`: there is no such thing."""
-        headers = {
-            "Authorization": f"Basic {self.login}",
-            "Accept": TYPES,
-            "Content-Type": TYPES.partition(",")[0],
-        }
-        request = urllib.request.Request(
-            f"{self.url}/v2/{path}", body, headers, method="PUT" if body else "GET"
-        )
+        url, headers = f"{self.url}/v2/{path}", {"Authorization": f"Basic {self.login}"}
+        request = urllib.request.Request(url, body, headers, method="PUT" if body else "GET")
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
-                request, timeout=120
-            ) as answer:
+            with opener.open(request, timeout=120) as answer:
                 return bytes(answer.read())
         except urllib.error.HTTPError as error:
             if error.code == 404 and not body:
                 return None
-            text = error.read().decode(errors="replace")
-            message = re.search(r'"message":"(.*?)"[,}]', text)
-            raise BuildError(
-                f"the cluster's registry refused `{path}`: {message[1] if message else error}"
-            ) from None
+            message = re.search(r'"message":"(.*?)"[,}]', error.read().decode(errors="replace"))
+            why = message[1] if message else error
+            raise BuildError(f"the cluster's registry refused `{path}`: {why}") from None
         except OSError as error:
             raise BuildError(f"the cluster's registry does not answer: {error}") from None
 
-    def manifest(self, place: tuple[str, str]) -> bytes | None:
-        return self.request("{}/manifests/{}".format(*place))
+    def manifest(self, place: Place, body: bytes | None = None) -> bytes | None:
+        return self.request(f"{place[0]}/manifests/{place[1]}", body)
 
-    def pinned(self, name: str) -> str | None:
-        """The name by which buildah pulls what the cluster keeps under this one now."""
-        place = self.place(name)
-        manifest = place and self.manifest(place)
-        return (
-            f"{self.host}/{place[0]}@sha256:{hashlib.sha256(manifest).hexdigest()}"
-            if place and manifest
-            else None
-        )
+    def pinned(self, name: str) -> Place | None:
+        """What the cluster keeps under this name now, with its digest."""
+        if (place := self.place(name)) and (manifest := self.manifest(place)):
+            return place[0], f"sha256:{hashlib.sha256(manifest).hexdigest()}"
+        return None
 
-    def built(self, place: tuple[str, str], fingerprint: str) -> bytes | None:
+    def built(self, place: Place, fingerprint: str) -> bytes | None:
         """Its manifest, if it was built from these inputs."""
         manifest = self.manifest(place)
         digest = json.loads(manifest or "{}").get("config", {}).get("digest")
-        config: dict[str, Any] = json.loads(
-            digest and self.request(f"{place[0]}/blobs/{digest}") or "{}"
-        )
+        config = json.loads(digest and self.request(f"{place[0]}/blobs/{digest}") or "{}")
         # Not the label itself, which the images that are built on it inherit.
         return manifest if fingerprint in json.dumps((config.get("history") or [{}])[-1]) else None

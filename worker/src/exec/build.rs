@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use api::Secret;
-
 use super::{namespace, seccomp};
 
 /// Makes this process root in a namespace of its own. An ordinary user gains no right on the host by that.
@@ -19,13 +17,13 @@ pub(crate) fn variables(
     cache: &Path,
     scratch: &Path,
     url: &str,
-    password: &Secret,
+    password: String,
 ) -> BTreeMap<String, String> {
     let all = [
         ("COHORT_BUILD_CACHE", cache.to_string_lossy().into_owned()),
         ("COHORT_BUILD_SCRATCH", scratch.to_string_lossy().into_owned()),
         ("COHORT_REGISTRY_URL", url.to_owned()),
-        ("COHORT_REGISTRY_PASSWORD", password.reveal().to_owned()),
+        ("COHORT_REGISTRY_PASSWORD", password),
     ];
     all.map(|(name, value)| (name.to_owned(), value)).into()
 }

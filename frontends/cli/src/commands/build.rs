@@ -119,7 +119,8 @@ async fn make(
     let names = args.tag.iter().map(|name| kept.tag(name)).collect::<Result<Vec<_>>>()?;
     let first = names.first().ok_or_else(|| CliError::usage("name the image with -t NAME"))?;
     options.extend(names.iter().map(|it| format!("--tag={}:{}", it.repository, it.version())));
-    options.extend(args.options().into_iter().chain(kept.options()));
+    options.extend(args.options());
+    options.push(format!("--address={}", kept.address));
     let resources = TaskResources { cpus: args.cpus, ..TaskResources::default() };
     resources.validate().map_err(|error| CliError::usage(error.to_string()))?;
     let queue = args.queue.chosen().map_err(CliError::usage)?;
@@ -135,16 +136,13 @@ async fn make(
 
     let number = api::random::random_hex::<4>().or_internal("cannot name the build")?;
     let plain = first.repository.replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+    let name = format!("build-{plain:.40}-{number}").replace("--", "-").parse()?;
     let spec = CommandSpec {
         source: Some(sent),
         environment: [("COHORT_DOCKERFILE".to_owned(), dockerfile)].into(),
         resources,
         queue,
-        ..CommandSpec::of_module(
-            format!("build-{plain:.40}-{number}").parse()?,
-            BUILD_MODULE,
-            options,
-        )
+        ..CommandSpec::of_module(name, BUILD_MODULE, options)
     };
     let mut signals = Signals::new()?;
     let started = Started::submit(&client, &spec).await?;
@@ -160,6 +158,6 @@ async fn make(
         }
     }
     conclude(global, &spec.name, None, status)?;
-    let digest = kept.existing(first).await?.digest;
+    let digest = kept.find(first).await?.0;
     Ok((format!("{}:{}", first.repository, first.version()), digest))
 }

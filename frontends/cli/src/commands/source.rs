@@ -58,7 +58,7 @@ pub(super) async fn send_tree(
             let largest: Vec<String> = largest(files).iter().map(name).collect();
             let (bytes, largest) = (output::bytes(bytes), largest.join(", "));
             eprintln!(
-                "sending {bytes} to the cluster: {largest}; list what is not needed in {IGNORE_FILE}"
+                "sending {bytes} to the cluster: {largest}; list what is not needed in {IGNORE_FILE} (for a build, in .dockerignore)"
             );
         }
     };

@@ -14,7 +14,7 @@ use api::spec::command::{
     Apart, BUILD_MODULE, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
     RANK_SOCKET_VARIABLE,
 };
-use api::{Rank, Secret, TaskId};
+use api::{Rank, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
 use store::Identity;
@@ -412,12 +412,11 @@ impl Site<'_> {
         if spec.module() == Some(BUILD_MODULE) {
             let project = tenancy.map_or("default", |it| it.reach.project.as_str());
             let url = shared.access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
-            let key = client.map(|client| Secret::new(client.key.clone()));
             secrets.extend(crate::exec::build::variables(
                 &self.cache("builds").0.join(project),
                 &shared.folders.changes(self.task),
                 url,
-                key.as_ref().unwrap_or(&given.tracking),
+                format!("{}.{}", given.credential_id, given.credential.reveal()),
             ));
         }
         match tenancy.zip(client) {

@@ -1,13 +1,12 @@
 //! The program `docker` of `cluster env --docker`. There are no local images: every name is one in the cluster's registry.
 
-use std::ffi::OsString;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use api::spec::image::ACCOUNT;
 use clap::{Args, Parser};
-use serde_json::{Value, json};
 
-use super::kept::{Kept, Manifest, missing};
+use super::kept::Kept;
 use super::{Build, make};
 use crate::args::Global;
 use crate::certificates::{make_private_folder, write_private};
@@ -54,25 +53,11 @@ enum Docker {
     Tag { source: String, target: String },
     /// Check that the cluster has an image: building and tagging have put it there.
     Push { name: String },
-    /// Check that the cluster has an image, unless it is one of another registry.
+    /// Check that the cluster has an image, if its name is one in the cluster's ECR.
     Pull { name: String },
-    /// Accept a login to ECR, which is not needed.
-    Login {
-        server: String,
-        #[arg(short = 'u', long = "username", hide = true)]
-        _user: Option<String>,
-        #[arg(short = 'p', long = "password", hide = true, allow_hyphen_values = true)]
-        _password: Option<String>,
-        #[arg(short = 'e', hide = true)]
-        _email: Option<String>,
-        #[arg(long, hide = true)]
-        password_stdin: bool,
-    },
     /// List the cluster's images.
     #[command(alias = "ls")]
     Images,
-    /// Describe an image.
-    Inspect { name: String },
     #[command(external_subcommand)]
     Other(Vec<String>),
 }
@@ -107,7 +92,7 @@ pub fn install(
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o700)).or_usage("--docker")?;
     let former = std::env::var_os("PATH").unwrap_or_default();
     let others = std::env::split_paths(&former).filter(|path| path != bin);
-    let paths: OsString =
+    let paths =
         std::env::join_paths([bin.to_owned()].into_iter().chain(others)).or_usage("PATH")?;
     let key = access.key.as_ref().map(|key| key.reveal().to_owned()).unwrap_or_default();
     Ok([("PATH", paths.to_string_lossy().into_owned()), (OWN_KEY, key)])
@@ -125,7 +110,7 @@ pub async fn run(global: &Global, Words { words }: Words) -> Result<()> {
             let (image, digest) = make(global, &build, build.dockerfile()?, options).await?;
             output::line(&if quiet { digest } else { format!("Successfully tagged {image}") });
         }
-        Docker::Images => get(global, &List::parse_from(["get", "images"]).get).await?,
+        Docker::Images => get(global, &List::parse_from(["get", "image"]).get).await?,
         Docker::Other(words) => other(&words)?,
         named => with_registry(global, named).await?,
     }
@@ -134,80 +119,49 @@ pub async fn run(global: &Global, Words { words }: Words) -> Result<()> {
 
 fn other(words: &[String]) -> Result<()> {
     let verb = words.first().map_or("", String::as_str);
-    if ["rmi", "rm", "logout"].contains(&verb) || words.iter().take(2).any(|it| it == "prune") {
-        eprintln!(
-            "note: this host has nothing to remove; `cluster delete NAME --kind image` deletes an image of the cluster"
-        );
-        return Ok(());
+    if verb == "login" {
+        if words.iter().any(|it| it == "--password-stdin") {
+            // Otherwise the program that writes it could fail.
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        }
+        if !words.iter().any(|it| it.contains(ACCOUNT)) {
+            eprintln!("note: this password is not used: workers have their own logins");
+        }
+        output::line("Login Succeeded");
+    } else if ["rmi", "logout"].contains(&verb) || words.iter().take(2).any(|it| it == "prune") {
+        eprintln!("note: nothing to remove here; `cluster delete NAME --kind image` deletes one");
+    } else {
+        return Err(CliError::usage(format!(
+            "`docker {verb}` needs a Docker daemon, and this is the `docker` of `cluster env --docker`: \
+             `cluster run --image NAME` runs an image, and `cluster get image NAME` describes it"
+        )));
     }
-    Err(CliError::usage(format!(
-        "`docker {verb}` needs a Docker daemon, and this is the `docker` of `cluster env --docker`: \
-         `cluster run --image NAME` runs an image"
-    )))
+    Ok(())
 }
 
 async fn with_registry(global: &Global, command: Docker) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
     let kept = Kept::new(&access, &client).await?;
-    let find = async |name: &str| match kept.own(name)? {
-        Some(own) => kept.find(&own).await,
-        None => Ok(None),
-    };
     match command {
-        Docker::Login { server, password_stdin, .. } => {
-            if password_stdin {
-                // Otherwise the program that writes it could fail.
-                let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-            }
-            let host = server.rsplit("://").next().and_then(|it| it.split('/').next());
-            let host = host.unwrap_or_default();
-            if kept.own(&format!("{host}/any"))?.is_none() {
-                eprintln!(
-                    "note: this password is not used: workers reach {host} with their own logins"
-                );
-            }
-            output::line("Login Succeeded");
-        }
-        Docker::Tag { source, target } => match (kept.tag(&target)?, find(&source).await?) {
-            (name, Some(manifest)) => kept.put(&name, manifest).await?,
+        Docker::Tag { source, target } => match kept.own(&source)? {
+            // Never Docker Hub's image of this name: its build may have failed.
+            Some(source) => kept.copy(&source, kept.tag(&target)?).await?,
             // As the base of a build, a worker fetches it from its own registry.
-            (_, None) if kept.own(&source)?.is_none() => {
+            None => {
                 let empty = tempfile::tempdir().or_internal("cannot make a folder")?;
                 let folder = empty.path().to_owned();
                 let build = Build { folder, tag: vec![target], ..Build::default() };
                 make(global, &build, format!("FROM {source}\n"), Vec::new()).await?;
             }
-            // Not Docker Hub's image of this name: its build may have failed.
-            (_, None) => return Err(missing(&kept.tag(&source)?)),
         },
         Docker::Push { name } => {
             let name = kept.tag(&name)?;
-            let Manifest { digest, bytes, .. } = kept.existing(&name).await?;
-            output::line(&format!("{}: digest: {digest} size: {}", name.version(), bytes.len()));
+            output::line(&format!("{}: digest: {}", name.version(), kept.find(&name).await?.0));
         }
-        Docker::Pull { name } => match (kept.own(&name)?, find(&name).await?) {
-            (_, Some(found)) => output::line(&format!("Digest: {}", found.digest)),
-            (Some(own), None) if own.host.is_some() => return Err(missing(&own)),
-            _ => eprintln!(
-                "note: `{name}` is not in the cluster: a worker fetches it when it is used"
-            ),
+        Docker::Pull { name } => match kept.own(&name)?.filter(|_| name.starts_with(ACCOUNT)) {
+            Some(own) => output::line(&format!("Digest: {}", kept.find(&own).await?.0)),
+            None => eprintln!("note: a worker fetches `{name}` when it is used"),
         },
-        Docker::Inspect { name: given } => {
-            let name = kept.own(&given)?.map_or_else(|| kept.tag(&given), Ok)?;
-            let Manifest { digest, bytes, .. } = kept.existing(&name).await?;
-            let manifest: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            let id = manifest["config"]["digest"].as_str();
-            let config = match id {
-                Some(id) => kept.config(&name, id).await?,
-                None => Value::Null,
-            };
-            let described = json!([{
-                "Id": id, "RepoTags": [given], "RepoDigests": [format!("{}@{digest}", name.repository)],
-                "Created": config["created"], "Architecture": config["architecture"], "Os": config["os"],
-                "Config": config["config"],
-            }]);
-            output::line(&format!("{described:#}"));
-        }
         Docker::Build { .. } | Docker::Images | Docker::Other(_) => {}
     }
     Ok(())

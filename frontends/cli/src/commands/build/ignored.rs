@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use regex::Regex;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use store::Tree;
 
 use crate::error::{Context, Result};
 
 /// The patterns, and whether each is an exception.
 #[derive(Clone)]
-pub(super) struct Ignored(Vec<(Regex, bool)>);
+pub(super) struct Ignored(Vec<(Gitignore, bool)>);
 
 impl Ignored {
     pub(super) fn of(folder: &Path, dockerfile: &Path) -> Result<Self> {
@@ -22,20 +22,20 @@ impl Ignored {
         let text = std::fs::read_to_string(file).or_usage(about.clone())?;
         let lines = text.trim_start_matches('\u{feff}').lines().filter(|it| !it.starts_with('#'));
         let rules = lines.map(str::trim).filter(|line| !line.is_empty()).map(|line| {
-            let pattern = Regex::new(&expression(line.trim_start_matches('!').trim()));
+            let pattern = pattern(line.trim_start_matches('!').trim());
             Ok((pattern.or_usage(format!("{about}: `{line}`"))?, line.starts_with('!')))
         });
         Ok(Self(rules.collect::<Result<_>>()?))
     }
 
     fn has(&self, path: &str) -> bool {
-        self.0.iter().rfind(|(pattern, _)| pattern.is_match(path)).is_some_and(|rule| !rule.1)
+        self.0.iter().rfind(|rule| matches(&rule.0, Path::new(path))).is_some_and(|rule| !rule.1)
     }
 
     /// Whether nothing at or below this path is needed.
     pub(super) fn has_all(&self, root: &Path, path: &Path) -> bool {
-        let path = path.strip_prefix(root).unwrap_or(path).to_string_lossy();
-        self.0.iter().rev().take_while(|rule| !rule.1).any(|(pattern, _)| pattern.is_match(&path))
+        let path = path.strip_prefix(root).unwrap_or(path);
+        self.0.iter().rev().take_while(|rule| !rule.1).any(|rule| matches(&rule.0, path))
     }
 
     /// Keeps the folders above an exception.
@@ -47,26 +47,14 @@ impl Ignored {
     }
 }
 
-/// It matches what the pattern names, and all that is below.
-fn expression(pattern: &str) -> String {
-    let parts = pattern.split('/').filter(|part| !matches!(*part, "" | "."));
-    let (pattern, mut all) = (Vec::from_iter(parts).join("/"), "(?s)^".to_owned());
-    let (mut letters, mut is_class) = (pattern.chars().peekable(), false);
-    while let Some(letter) = letters.next() {
-        match letter {
-            '\\' => all += &regex::escape(&String::from_iter(letters.next())),
-            '[' | ']' if is_class == (letter == ']') => {
-                is_class = !is_class;
-                all.push(letter);
-            }
-            '^' | '-' if is_class => all.push(letter),
-            '*' if !is_class && letters.next_if_eq(&'*').is_some() => {
-                all += if letters.next_if_eq(&'/').is_some() { "(.*/)?" } else { ".*" };
-            }
-            '*' if !is_class => all += "[^/]*",
-            '?' if !is_class => all += "[^/]",
-            _ => all += &regex::escape(&letter.to_string()),
-        }
-    }
-    all + "(/|$)"
+fn pattern(line: &str) -> std::result::Result<Gitignore, ignore::Error> {
+    let parts = line.split('/').filter(|part| !matches!(*part, "" | "."));
+    // For git, `**.log` would stay in one folder, and braces would hold alternatives.
+    let parts = parts.map(|it| if it == "**" { it.into() } else { it.replace("**", "**/*") });
+    let line = Vec::from_iter(parts).join("/").replace('{', "[{]").replace('}', "[}]");
+    GitignoreBuilder::new(".").add_line(None, &format!("/{line}"))?.build()
+}
+
+fn matches(pattern: &Gitignore, path: &Path) -> bool {
+    pattern.matched_path_or_any_parents(path, false).is_ignore()
 }
