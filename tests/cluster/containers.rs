@@ -46,7 +46,8 @@ int main(int count, char **words) {
             char text[4096];
             int caller = accept(door, 0, 0);
             read(caller, text, sizeof text);
-            dprintf(caller, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 4\r\n\r\n%.4s", text);
+            const char *answer = count > 2 ? getenv("FROM_IMAGE") : text;
+            dprintf(caller, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 4\r\n\r\n%.4s", answer);
             shutdown(caller, SHUT_WR);
             while (read(caller, text, sizeof text) > 0);
             close(caller);

@@ -13,7 +13,7 @@ import sys
 import threading
 
 import boto3
-from support import cluster, pack, refused, same
+from support import ROLE, cluster, pack, refused, sagemaker, same
 
 FOLDER = pathlib.Path(sys.argv[-1]).parent
 PORTS = [it["http"] for it in cluster("status")[0]["coordinators"]]
@@ -30,9 +30,9 @@ def digest(content):
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
-def image(word):
+def image(word, what="tell"):
     """The layer, the description and the manifest of an image that prints a word."""
-    config = {"Env": [f"FROM_IMAGE={word}"], "Entrypoint": ["/program", "tell"]}
+    config = {"Env": [f"FROM_IMAGE={word}"], "Entrypoint": ["/program", what]}
     config = {"architecture": CPU, "config": config, "rootfs": {"diff_ids": [digest(LAYER)]}}
     config = json.dumps(config).encode()
     manifest = {"config": {"digest": digest(config)}, "layers": [{"digest": digest(PACKED)}]}
@@ -50,8 +50,8 @@ def send(status, method, path, body=b"", says=""):
     return answer.getheader("location") or content
 
 
-def push(name, tag, word):
-    *blobs, manifest = image(word)
+def push(name, tag, *content):
+    *blobs, manifest = image(*content)
     for blob in blobs:
         upload = send(202, "PATCH", send(202, "POST", f"/v2/{name}/blobs/uploads/"), blob[:99])
         send(201, "PUT", f"{upload}?digest={digest(blob)}", blob[99:])
@@ -109,6 +109,18 @@ cluster("run", "--detach", "--name", "waits", "--ranks", "9", "--image", "team/a
 ecr.batch_delete_image(repositoryName="team/a_b", imageIds=[{"imageTag": "latest"}])
 cluster("delete", "team/a_b", "--kind", "image")
 cluster("run", "--image", uri, fails_with="its project keeps no such image")
+
+# New replicas keep the image of their endpoint. Its name is also that of an image of AWS.
+push("sagemaker-xgboost", "1.7-1", "old.", "serve")
+container = {"Image": uri.replace("team/a_b", "sagemaker-xgboost:1.7-1")}
+sagemaker.create_model(ModelName="own", ExecutionRoleArn=ROLE, PrimaryContainer=container)
+cluster("deploy", "own", "--name", "own")
+push("sagemaker-xgboost", "1.7-1", "new.", "serve")
+cluster("deploy", "own", "--name", "own", "--replicas", "2")
+for _ in range(6):
+    send(200, "POST", "/endpoints/own/invocations", b"1", "old.")
+cluster("stop", "own")
+ecr.delete_repository(repositoryName="sagemaker-xgboost", force=True)
 
 keys = {}
 for project in ("vision", "speech"):
