@@ -15,7 +15,6 @@ import subprocess
 import sys
 import tempfile
 import urllib.request
-import wave
 from pathlib import Path
 from typing import Any
 
@@ -25,28 +24,27 @@ import sentence_transformers
 import torch
 import transformers
 from PIL import Image
+from scipy.io import wavfile
 
 ROWS = "good,I loved it.\nbad,I hated it.\ngood,A fine film.\nbad,A dull film.\n" * 4
 
 
-def generated(model: str, kind: Any, text: str, **options: Any) -> str:
+def generated(model: str, is_causal: bool, text: str, **options: Any) -> str:
+    kind = transformers.AutoModelForCausalLM if is_causal else transformers.AutoModelForSeq2SeqLM
     tokenizer = transformers.AutoTokenizer.from_pretrained(model)
-    network = kind.from_pretrained(model, dtype=torch.float32)
     tokens = tokenizer(text, return_tensors="pt")
-    found = network.generate(**tokens, do_sample=False, **options)
-    return str(tokenizer.decode(found[0], skip_special_tokens=True))
+    found = kind.from_pretrained(model, dtype=torch.float32).generate(**tokens, **options)
+    new = found[0, is_causal * len(tokens.input_ids[0]) :]
+    return str(tokenizer.decode(new, skip_special_tokens=True))
 
 
 def alone(task: str, model: str, body: Any) -> Any:
-    """The library's answer to a text, a document or a file, in JumpStart's form."""
-    if task in ("text-generation", "text2text-generation"):
+    """The library's answer to a text, a document or a file, in the form of the endpoint's."""
+    if task.endswith("-generation"):
         is_causal = task == "text-generation"
-        kind = (
-            transformers.AutoModelForCausalLM if is_causal else transformers.AutoModelForSeq2SeqLM
-        )
-        return [{"generated_text": generated(model, kind, body["inputs"], **body["parameters"])}]
+        return {"text": generated(model, is_causal, body["inputs"], **body["parameters"])}
     if task == "summarization":
-        return {"summary_text": generated(model, transformers.AutoModelForSeq2SeqLM, body)}
+        return {"summary_text": generated(model, False, body)}
     if task == "sentence-similarity":
         return {"embedding": sentence_transformers.SentenceTransformer(model).encode(body).tolist()}
     if task == "text-ranking":
@@ -58,27 +56,20 @@ def alone(task: str, model: str, body: Any) -> Any:
         found = transformers.AutoModelForQuestionAnswering.from_pretrained(model)(**tokens)
         span = slice(found.start_logits.argmax(), found.end_logits.argmax() + 1)
         return {"answer": tokenizer.decode(tokens.input_ids[0, span])}
-    pipe = transformers.pipeline(task, model)
+    pipe = transformers.pipeline(task, model, dtype=torch.float32)
     if task == "zero-shot-classification":
         return pipe(**body)
     if task == "token-classification":
         return {"predictions": pipe(body)}
     if task == "automatic-speech-recognition":
-        with wave.open(str(body)) as file:
-            samples = numpy.frombuffer(file.readframes(file.getnframes()), "<i2") / 32768
-        return {"text": pipe(samples.astype("float32"))["text"]}
+        return {"text": pipe((wavfile.read(body)[1] / 32768).astype("float32"))["text"]}
     if task == "object-detection":
-        image = Image.open(body).convert("RGB")
-        found = pipe.model(**pipe.image_processor(image, return_tensors="pt"))
-        boxes = pipe.image_processor.post_process_object_detection(found, threshold=0)[0]
-        best = boxes["scores"].argmax()
-        names = {"normalized_boxes": "boxes", "classes": "labels", "scores": "scores"}
-        return {ours: [boxes[theirs][best].tolist()] for ours, theirs in names.items()}
-    if task == "image-classification":
-        tensors = pipe.image_processor(Image.open(body).convert("RGB"), return_tensors="pt")
-    else:
-        tensors = pipe.tokenizer(body, return_tensors="pt")
-    return {"probabilities": pipe.model(**tensors).logits[0].softmax(0).tolist()}
+        found = sorted(pipe(body), key=lambda it: -it["score"])
+        sizes = Image.open(body).size * 2
+        boxes = [(numpy.array([*it["box"].values()]) / sizes).clip(0, 1).tolist() for it in found]
+        classes = [pipe.model.config.label2id[it["label"]] for it in found]
+        return {"normalized_boxes": boxes, "classes": classes}
+    return {"probabilities": pipe.model(**pipe.preprocess(body)).logits[0].softmax(0).tolist()}
 
 
 def agrees(found: Any, expected: Any) -> bool:
@@ -107,17 +98,13 @@ def check(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -> bool
     sent = body.encode()
     if body.startswith("@"):
         body = args.speech if kind.startswith("audio/") else args.photo
-        sent = body.read_bytes()
+        sent = Path(body).read_bytes()
     elif kind != "application/x-text":
         body = json.loads(body)
     url = ask("deploy", deployed, "--name", "entry")["url"]
-    with urllib.request.urlopen(
-        urllib.request.Request(url, sent, {"Content-Type": kind})
-    ) as answer:
-        found = json.load(answer)
+    request = urllib.request.Request(url, sent, {"Content-Type": kind})
+    found = json.load(urllib.request.urlopen(request))
     ask("delete", "endpoint", "entry")
-    if task == "object-detection":
-        found = {key: values[:1] for key, values in found.items()}
     with torch.no_grad():
         expected = alone(task, model, body)
     if not (is_same := agrees(found, expected)):
@@ -131,7 +118,7 @@ def main() -> None:
     parser.add_argument("cluster", type=os.path.abspath)
     parser.add_argument("ids", nargs="*", help="only these entries")
     for name in ("--photo", "--speech"):
-        parser.add_argument(name, type=Path, required=True)
+        parser.add_argument(name, required=True)
     args, verdicts = parser.parse_intermixed_args(), []
     with tempfile.TemporaryDirectory() as folder:
         start = [args.cluster, "--json", "up", "--port", "0"]
