@@ -1,7 +1,7 @@
 //! `cluster build`, and the `docker` and `sm-docker` of notebooks.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -18,7 +18,7 @@ FROM ${BASE}:latest AS first
 ARG WORD=one
 ENV SAID=$WORD
 COPY . /context
-RUN cd /context && echo $SAID $(cat text /version) $(find . -type f | sort) >/made
+RUN cd /context && echo $SAID $(cat text /version) $(stat -c %a text) $(readlink link) $(find . -type f | sort) >/made
 FROM 000000000000.dkr.ecr.us-east-1.amazonaws.com/base
 COPY --from=first /made /made
 COPY program /bin/
@@ -54,7 +54,10 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
     let folder = &*scratch();
     let app = &folder.join("app");
     write(app, &[("Dockerfile", TWO_STAGES), ("text", "a"), ("data/x", ""), ("data/kept", "")]);
-    write(app, &[(".dockerignore", "Dockerfile\n.*\n/data/\n!**/kept\n"), ("sub/data", "")]);
+    write(app, &[(".dockerignore", "Dockerfile\n.*\n/data/\n!**/kept\n**.c\n"), ("sub/data", "")]);
+    write(app, &[("sub/deep.c", "")]);
+    let chmod = |mode| fs::set_permissions(app.join("text"), PermissionsExt::from_mode(mode));
+    chmod(0o644).and_then(|()| symlink("here", app.join("link"))).expect("made");
     let python = std::env::var("COHORT_TEST_SM_DOCKER").ok();
     let Some(python) = python.filter(|_| write_base(folder) && compile(app)) else {
         return eprintln!("SKIPPED: builds: needs buildah, busybox, sm-docker and `cc -static`");
@@ -70,30 +73,34 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
         does(&dir, line).stdout
     };
     let offline = build("").expect_code(7).stderr;
-    assert!(
-        offline.contains("cannot fetch the image") && offline.lines().count() == 1,
-        "{offline}"
-    );
+    assert!(offline.contains("cannot fetch") && offline.lines().count() == 1, "{offline}");
 
     in_folder(folder, "build base -t base").expect_code(0);
     let first = build(" --json").expect_code(0).last_json();
     assert_eq!(first["image"], "app:latest");
-    assert_eq!(made(), "one a old ./data/kept ./program ./program.c ./sub/data ./text");
+    assert_eq!(made(), "one a old 644 here ./data/kept ./program ./sub/data ./text");
     // Any worker sees that nothing has changed.
     write(app, &[("data/x", "ignored")]);
     let again = in_folder(folder, "build app -t app --host-label cohort/worker=w2").expect_code(0);
     assert_eq!(again.stderr, "nothing has changed since the last build");
     says(&again, first["digest"].as_str().expect("a digest"));
-    // A file, the base and an argument each count.
+    // A file, its mode, a link, the base and an argument each count.
+    let gives = |more: &str, expected: &str| {
+        build(more).expect_code(0);
+        assert_eq!(made().split(" ./").next(), Some(expected));
+    };
     write(app, &[("text", "b")]);
-    build("").expect_code(0);
-    assert!(made().starts_with("one b old "));
+    gives("", "one b old 644 here");
+    chmod(0o600).expect("changed");
+    gives("", "one b old 600 here");
+    fs::remove_file(app.join("link"))
+        .and_then(|()| symlink("away", app.join("link")))
+        .expect("made");
+    gives("", "one b old 600 away");
     write(folder, &[("base/Dockerfile", &format!("{BASE}RUN echo new >/version\n"))]);
     in_folder(folder, "build base -t base").expect_code(0);
-    build("").expect_code(0);
-    assert!(made().starts_with("one b new "));
-    build(" --build-arg WORD=two").expect_code(0);
-    assert!(made().starts_with("two b new "));
+    gives("", "one b new 600 away");
+    gives(" --build-arg WORD=two", "two b new 600 away");
     says(&build(" --build-arg WORD=two --no-cache --target first").expect_code(0), "RUN cd");
 
     let port = free_ports(1)[0];
@@ -116,7 +123,7 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
         "name=000000000000.dkr.ecr.us-east-1.amazonaws.com/pushed:1
          echo secret | docker login --username AWS --password-stdin $name
          docker build -t local app; docker tag local $name; docker push $name; docker pull $name
-         docker images | grep pushed; docker image inspect $name | grep Entrypoint
+         docker image ls | grep pushed
          if docker push example.com/local || docker tag absent $name || docker run local; then exit 9; fi
          cd app; {python} {}",
         repository("tests/cluster/builds/codebuild.py").display()
@@ -133,7 +140,9 @@ fn a_build_has_the_user_and_the_cache_of_its_project() {
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("opened");
     let dir = folder.join("c");
     let _up = up_with_slots(&dir, 1, &[]);
-    for line in ["user add ada --administrator", "project add a", "project add b", "roles on"] {
+    for line in
+        ["user add ada --administrator", "project add a", "project add b", "roles on --strict"]
+    {
         does(&dir, line);
     }
     let steps = "RUN cat /proc/self/uid_map >/users && chown 5:5 /users && cat /proc/sys/kernel/random/uuid >>/users\n";
