@@ -109,6 +109,7 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
             "FROM base\n\n# why\nRUN true\nRUN echo && \\\n  exit 3\n",
             "line 5 of the Dockerfile: `RUN echo && exit 3` exited with code 3",
         ),
+        ("FROM base\nRUN true &&\n  ls\n", "line 3 of the Dockerfile: found `ls`, expected an"),
         (
             &*format!("\nFROM 127.0.0.1:{port}/a\n"),
             "line 2 of the Dockerfile: cannot fetch the image",

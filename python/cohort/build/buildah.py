@@ -19,7 +19,7 @@ from .registry import Place, Registry, host_of
 CACHE_SECONDS = 14 * 24 * 3600
 # The cache is also emptied if less than this part of the disk is free.
 FREE_MIN = 0.05
-NOISE = re.compile(r"[0-9a-f]{64}|subprocess exited with status \d+")
+NOISE = re.compile(r"[0-9a-f]{64}|subprocess exited with status \d+|time=.*UNHANDLED LOGLEVEL.*")
 Reword = Callable[[str], str]
 
 

@@ -6,6 +6,10 @@ from dataclasses import dataclass
 
 from . import BuildError
 
+VERBS = re.compile(
+    "ADD|ARG|CMD|COPY|ENTRYPOINT|ENV|EXPOSE|FROM|HEALTHCHECK|LABEL|MAINTAINER|ONBUILD|RUN|SHELL|"
+    "STOPSIGNAL|USER|VOLUME|WORKDIR"
+)
 VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:(:?[-+])([^{}]*))?\})")
 HEREDOC = re.compile(r"""(?:^|\s)<<-?["']?([A-Za-z_]\w*)""")
 SOURCE = re.compile(r"^--from=(.+)|^--mount=(?:.*,)?from=([^,]+)")
@@ -74,14 +78,15 @@ def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
     values: dict[str, str] = {}
     for step in instructions(text):
         verb, *words = step.words
+        if not (VERBS.fullmatch(verb) if found else verb in ("ARG", "FROM")):
+            expected = "an instruction, or `\\` at the end of the line before" if found else "FROM"
+            raise BuildError(step.tell(f"found `{step.text.split()[0]:.40}`, expected {expected}"))
         if verb == "FROM":
             image, *rest = [word for word in words if not word.startswith("--")] or [""]
             base = expand(image, values)
             name = rest[-1].lower() if rest else ""
             found.append(Stage(name, image, base, [], {base: step.line}))
         elif not found:
-            if verb != "ARG":
-                raise BuildError(step.tell(f"found `{verb:.40}`, expected FROM or ARG"))
             try:
                 declared = [word.partition("=") for word in shlex.split(" ".join(words))]
             except ValueError as error:
@@ -138,9 +143,11 @@ class Progress:
         self.step = next((step for step in steps if step.words[1:] == words[1:]), None)
         if self.step:
             steps.remove(self.step)
-        return re.sub("[0-9a-f]{64}", lambda it: self.names.get(it[0], it[0]), line)
+        return re.sub("(?:sha256:)?([0-9a-f]{64})", lambda it: self.names.get(it[1], it[0]), line)
 
     def failure(self, error: str) -> str:
+        if "Unknown instruction" in error:
+            return "the Dockerfile has a here-document, which needs buildah 1.33 on the worker"
         if not self.step or not error.startswith("building at STEP"):
             return error
         text, code = " ".join(self.step.words), re.search(r"exit status (\d+)$", error)
