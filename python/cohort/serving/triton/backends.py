@@ -31,7 +31,8 @@ def load(model: Model) -> Onnx | TorchScript | Python | Ensemble:
     usual = [name for name, file in FILES.items() if (model.path / file).exists()]
     name = own["backend"] or own["platform"].partition("_")[0] or (*usual, "unknown")[0]
     if name not in (*FILES, "ensemble"):
-        raise Unusable(f"the backend `{name}` is not supported: use {', '.join(FILES)} or ensemble")
+        advice = f"use {', '.join(FILES)} or ensemble, or Triton's own image under another name"
+        raise Unusable(f"the backend `{name}` is not supported: {advice}")
     config.refuse_unsupported(own)
     if name == "ensemble":
         return Ensemble(model)

@@ -55,25 +55,19 @@ impl Added {
         Ok(Some(self.cache.hold(&name, |_| true, make)?.join(SITE)))
     }
 
-    /// The same with ONNX Runtime, if a model has a graph of ONNX at its top or in one of its folders. A
-    /// repository of Triton gets the libraries of its backends.
+    /// The same with ONNX Runtime, if a model has a graph of ONNX at its top or up to two folders below, as Triton's have.
     pub(in crate::exec) fn provide_runtime(
         &self,
         model: Option<&PathBuf>,
         variables: &BTreeMap<String, OsString>,
     ) -> Option<PathBuf> {
-        let image = std::env::var("COHORT_IMAGE").unwrap_or_default();
         let inside =
             |it: &Path| fs::read_dir(it).into_iter().flatten().flatten().map(|it| it.path());
-        let mut paths = inside(model?).flat_map(|path| inside(&path).chain([path]));
-        let list = if image.starts_with(python::triton::IMAGE) {
-            python::triton::requirements(Some(model?.as_path()))
-        } else {
-            paths.find(|path| path.extension().is_some_and(|suffix| suffix == "onnx"))?;
-            module::requirements("serving").to_owned()
-        };
+        let deeper = |path: PathBuf| inside(&path).chain([path]);
+        let mut paths = inside(model?).flat_map(deeper).flat_map(deeper);
+        paths.find(|path| path.extension().is_some_and(|suffix| suffix == "onnx"))?;
         // The model may not need it. If it does, its import fails.
-        let provided = self.provide(&list, variables);
+        let provided = self.provide(module::requirements("serving"), variables);
         provided.inspect_err(|error| eprintln!("cluster: {error}")).ok()?
     }
 }
