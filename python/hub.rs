@@ -46,6 +46,8 @@ pub fn writes_text(folder: &Path) -> bool {
 pub fn program(name: Name, writes_text: bool) -> CommandSpec {
     let mut program =
         CommandSpec::of_module(name, if writes_text { ENGINE } else { TASKS }, [""; 0]);
-    program.environment.insert("COHORT_IMAGE".into(), IMAGE.into());
+    // The model's folder is the working folder. Its files must not take the place of Python's modules.
+    let variables = [("COHORT_IMAGE", IMAGE), ("PYTHONSAFEPATH", "1")];
+    program.environment.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
     program
 }

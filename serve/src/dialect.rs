@@ -44,17 +44,11 @@ impl Dialect {
             let wrong = || format!("{name} is `{found:.80}`, expected one of {}", known.join(", "));
             choice.map(Some).ok_or_else(wrong)
         };
-        match choose("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? {
-            None => return Ok(None),
-            Some("tgi") => {
-                return Ok(Some(Self {
-                    is_tgi: true,
-                    is_like_tgi: true,
-                    forced: None,
-                    is_full: true,
-                }));
-            }
-            Some(_) => {}
+        let Some(format) = choose("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? else {
+            return Ok(None);
+        };
+        if format == "tgi" {
+            return Ok(Some(Self { is_tgi: true, is_like_tgi: true, forced: None, is_full: true }));
         }
         let is_like_tgi = choose("OPTION_TGI_COMPAT", &["true", "false"])? == Some("true");
         let formatter = choose("OPTION_OUTPUT_FORMATTER", &["json", "jsonlines", "sse"])?;
@@ -118,6 +112,7 @@ impl Dialect {
         let limits = [settings.count("max_new_tokens")?, settings.count("max_tokens")?];
         let tokens_default = if self.is_tgi { room } else { DJL_TOKENS_DEFAULT };
         input.max_tokens = limits.into_iter().flatten().min().unwrap_or(tokens_default);
+        input.min_tokens = settings.count("min_new_tokens")?.unwrap_or(input.min_tokens);
         input.truncate = settings.count("truncate")?;
         if let Some(name) = settings.take("adapter_id")? {
             input.adapter = Adapter::Named(name);

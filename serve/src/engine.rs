@@ -19,7 +19,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
-use gateway::HeldBody;
+use gateway::{HeldBody, refuse};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncWriteExt, BufReader};
@@ -40,16 +40,19 @@ use crate::server::{CHAT_PATH, COMPLETIONS_PATH};
 use crate::settings::Settings;
 use crate::writing::{Failure, Framing, Order, Plain, streamed};
 
-type Jobs = Arc<Mutex<HashMap<u64, mpsc::UnboundedSender<Event>>>>;
-
 /// The process with the model. It ends when this is dropped.
 pub(crate) struct Engine {
     model: Hello,
     dialect: Option<Dialect>,
-    orders: mpsc::UnboundedSender<Value>,
-    jobs: Jobs,
-    count: AtomicU64,
+    link: Arc<Link>,
     jobs_max: usize,
+}
+
+/// The ways to and from the process.
+struct Link {
+    orders: mpsc::UnboundedSender<Value>,
+    jobs: Mutex<HashMap<u64, mpsc::UnboundedSender<Event>>>,
+    count: AtomicU64,
     metrics: Arc<Metrics>,
 }
 
@@ -70,6 +73,8 @@ struct Hello {
 struct Event {
     job: u64,
     at: usize,
+    /// What is wrong with the request, or else with the model.
+    mistake: Option<String>,
     error: Option<String>,
     text: String,
     token: Option<Token>,
@@ -95,19 +100,23 @@ impl From<Token> for Scored {
 /// The texts of a request. Their work stops when this is dropped.
 struct Job {
     id: u64,
-    jobs: Jobs,
-    orders: mpsc::UnboundedSender<Value>,
-    metrics: Arc<Metrics>,
+    link: Arc<Link>,
+    events: mpsc::UnboundedReceiver<Event>,
     texts: Vec<Written>,
+    running: usize,
 }
 
 impl Job {
-    fn pieces(&mut self, event: Event) -> Vec<Piece> {
-        let Event { at, text, is_end, .. } = event;
-        let (None, Some(written)) = (&event.error, self.texts.get_mut(at)) else {
-            let error = RequestError(event.error.unwrap_or_default());
-            return vec![Piece::Failed(Refusal::Mistake { at, error })];
-        };
+    /// The pieces of the next event.
+    async fn next(&mut self) -> Option<Vec<Piece>> {
+        let event = if self.running == 0 { None } else { self.events.recv().await }?;
+        let Event { at, text, is_end, stop, prompt_tokens, seed, .. } = event;
+        let mistake = event.mistake.map(|it| Refusal::Mistake { at, error: RequestError(it) });
+        if let Some(refusal) = mistake.or(event.error.map(Refusal::Failed)) {
+            self.running = 0;
+            return Some(vec![Piece::Failed(refusal)]);
+        }
+        let written = self.texts.get_mut(at)?;
         let mut token = event.token.map(Scored::from);
         written.end = token.take_if(|_| is_end);
         written.tokens += u32::from(!is_end);
@@ -116,20 +125,20 @@ impl Job {
         let part = Part { text, logprobs: Vec::from_iter(token), ..Part::default() };
         let mut pieces = vec![Piece::Part { at, part }];
         if let Some(finish_reason) = event.reason {
-            let Event { stop, prompt_tokens, seed, .. } = event;
             let written =
                 Written { finish_reason, stop, prompt_tokens, seed, ..std::mem::take(written) };
-            self.metrics.written(&written);
+            self.link.metrics.written(&written);
+            self.running -= 1;
             pieces.push(Piece::End { at, written });
         }
-        pieces
+        Some(pieces)
     }
 }
 
 impl Drop for Job {
     fn drop(&mut self) {
-        lock(&self.jobs).remove(&self.id);
-        let _ = self.orders.send(json!({ "job": self.id }));
+        lock(&self.link.jobs).remove(&self.id);
+        let _ = self.link.orders.send(json!({ "job": self.id }));
     }
 }
 
@@ -160,17 +169,20 @@ impl Engine {
             // Whoever waits for the process knows how it has ended.
             Err(_) => std::future::pending().await,
         };
-        let (jobs, (orders, mut ordered)) = (Jobs::default(), mpsc::unbounded_channel::<Value>());
+        let (orders, mut ordered) = mpsc::unbounded_channel::<Value>();
         tokio::spawn(async move {
             while let Some(order) = ordered.recv().await {
                 writer.write_all(&message(&order)?).await?;
             }
             io::Result::Ok(())
         });
-        let open = Arc::clone(&jobs);
+        let (count, metrics) = (AtomicU64::new(0), Arc::clone(&around.metrics));
+        let link = Arc::new(Link { orders, jobs: Mutex::default(), count, metrics });
+        let weak = Arc::downgrade(&link);
         tokio::spawn(async move {
             while let Ok(events) = read_head::<Vec<Event>>(&mut reader).await {
-                let open = lock(&open);
+                let Some(link) = weak.upgrade() else { break };
+                let open = lock(&link.jobs);
                 for event in events {
                     let _ = open.get(&event.job).map(|job| job.send(event).is_ok());
                 }
@@ -178,8 +190,7 @@ impl Engine {
         });
         let dialect = dialect.map(|it| if model.continues { it } else { it.without_prompt() });
         let jobs_max = (around.section.queue_max + around.section.batch_max.max(1)) as usize;
-        let (count, metrics) = (AtomicU64::new(0), Arc::clone(&around.metrics));
-        Ok(Self { model, dialect, orders, jobs, count, jobs_max, metrics })
+        Ok(Self { model, dialect, link, jobs_max })
     }
 
     /// Has texts written. It returns with the first piece, so that a refusal can still be a status.
@@ -193,26 +204,13 @@ impl Engine {
         if self.depth() >= self.jobs_max {
             return Err(Failure::of(&Refusal::Full, false));
         }
-        let (id, (sender, mut events)) =
-            (self.count.fetch_add(1, Ordering::Relaxed), mpsc::unbounded_channel());
-        lock(&self.jobs).insert(id, sender);
-        let (jobs, orders, metrics) =
-            (Arc::clone(&self.jobs), self.orders.clone(), Arc::clone(&self.metrics));
-        let mut job =
-            Job { id, jobs, orders, metrics, texts: vec![Written::default(); inputs.len()] };
-        let _ = self.orders.send(json!({ "job": id, "inputs": described, "own": own }));
-        let events = stream::poll_fn(move |context| events.poll_recv(context));
-        let all = events.flat_map(move |event| stream::iter(job.pieces(event))).boxed();
-        let open = stream::unfold((all, inputs.len()), |(mut all, running)| async move {
-            let piece = if running == 0 { None } else { all.next().await }?;
-            let running = match piece {
-                Piece::Part { .. } => running,
-                Piece::End { .. } => running - 1,
-                Piece::Failed(_) => 0,
-            };
-            Some((piece, (all, running)))
-        });
-        let mut open = open.boxed();
+        let (link, (sender, events)) = (Arc::clone(&self.link), mpsc::unbounded_channel());
+        let (id, running) = (link.count.fetch_add(1, Ordering::Relaxed), inputs.len());
+        lock(&link.jobs).insert(id, sender);
+        let _ = link.orders.send(json!({ "job": id, "inputs": described, "own": own }));
+        let job = Job { id, link, events, texts: vec![Written::default(); running], running };
+        let next = |mut job: Job| async move { Some((stream::iter(job.next().await?), job)) };
+        let mut open = stream::unfold(job, next).flatten().fuse().boxed();
         match open.next().await {
             Some(Piece::Failed(refusal)) => Err(Failure::of(&refusal, inputs.len() > 1)),
             first => Ok(stream::iter(first).chain(open).boxed()),
@@ -283,6 +281,7 @@ impl Engine {
 
 /// A request as the process reads it. What only the built-in engine can do is refused.
 fn describe(input: &GenerateInput) -> Result<Value, String> {
+    input.check()?;
     let uses_tools = matches!(&input.prompt, Prompt::Chat(talk) if talk.uses_tools());
     let lacking = [
         ("tools", uses_tools),
@@ -314,22 +313,20 @@ impl Container for Engine {
     fn answer(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
         Box::pin(async move {
             let Payload::Held(HeldBody { bytes, share: _share }) = body else {
-                return Failure::from("the body is too large for a prompt".to_owned())
-                    .into_response();
+                return refuse(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large for a prompt");
             };
-            match (head.uri.path(), self.dialect) {
-                (CHAT_PATH, _) => {
-                    self.translate(&bytes, |it| chat::read(it, None)).await.into_response()
-                }
+            let answer = match (head.uri.path(), self.dialect) {
+                (CHAT_PATH, _) => self.translate(&bytes, |it| chat::read(it, None)).await,
                 (COMPLETIONS_PATH, _) => {
-                    self.translate(&bytes, |it| completions::read(it, None)).await.into_response()
+                    self.translate(&bytes, |it| completions::read(it, None)).await
                 }
-                (_, None) => self.invoke(&head, &bytes).await.into_response(),
+                (_, None) => self.invoke(&head, &bytes).await,
                 (_, Some(dialect)) => {
                     let answer = self.translate(&bytes, move |it| dialect.read(it, None)).await;
-                    answer.unwrap_or_else(|failure| dialect.refuse(failure))
+                    return answer.unwrap_or_else(|failure| dialect.refuse(failure));
                 }
-            }
+            };
+            answer.into_response()
         })
     }
 
@@ -345,6 +342,6 @@ impl Container for Engine {
     }
 
     fn depth(&self) -> usize {
-        lock(&self.jobs).len()
+        lock(&self.link.jobs).len()
     }
 }

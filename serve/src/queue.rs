@@ -39,6 +39,8 @@ pub enum Refusal {
     Removed(String),
     /// The model failed while it computed this job.
     Broken,
+    /// Another engine failed on this job, and goes on; the text says why.
+    Failed(String),
     /// The GPU failed or had too little memory for this job.
     Gpu(cuda::Error),
     /// The server stopped before the job's turn.

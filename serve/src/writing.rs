@@ -78,6 +78,7 @@ impl Failure {
                 let advice = "send a shorter text or fewer images, or use a GPU with more memory";
                 (broken, format!("{error}; {advice}"))
             }
+            Refusal::Failed(message) => (broken, message.clone()),
             Refusal::Gpu(error) => (broken, error.to_string()),
             Refusal::Closed => (busy, "the server is stopping".into()),
             Refusal::Full => (busy, "the queue is full: try again in a moment".into()),

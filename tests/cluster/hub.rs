@@ -345,7 +345,7 @@ fn python_serves_the_models_that_the_engine_lacks() {
     let Some(python) = python("COHORT_TEST_PYTHON") else { return };
     let folder = scratch();
     let dir = folder.join("c");
-    let _up = crate::common::up_with_slots(&dir, 2, &[]);
+    let _up = crate::common::up_with_slots(&dir, 3, &[]);
     let script = repository("tests/cluster/other_models.py");
     run(Command::new(python).arg(script).arg(env!("CARGO_BIN_EXE_cluster")).arg(&dir))
         .expect_code(0);

@@ -173,7 +173,7 @@ class HuggingFace(Image):
 
     def load(self, folder: Path) -> Any:
         if os.environ.get("HF_MODEL_ID"):
-            return pipelines.load(None)
+            return pipelines.load_published()
         files = files_of(folder)
         if (place := pipelines.find(files)) is None:
             raise Unusable(

@@ -93,16 +93,23 @@ def options_of(name: str) -> dict[str, Any]:
 
 def task_in(folder: Path, config: dict[str, Any]) -> str | None:
     """What a model's files say more exactly than its architecture."""
-    if (folder / "modules.json").exists() and "Classification" not in str(
-        config.get("architectures")
-    ):
+    architecture = (config.get("architectures") or [""])[0]
+    if (folder / "modules.json").exists() and not architecture.endswith("Classification"):
         return "sentence-similarity"
     if list(config.get("task_specific_params") or ()) == ["summarization"]:
         return "summarization"
-    is_for_images = "patch_size" in config and config.get("architectures", [""])[0].endswith(
-        "Model"
-    )
+    is_for_images = "patch_size" in config and architecture.endswith("Model")
     return "image-feature-extraction" if is_for_images else None
+
+
+def load_published() -> Any:
+    try:
+        return load(None)
+    except OSError as error:
+        if "gated repo" not in str(error):
+            raise
+        advice = "accept its terms on the hub, and set HF_TOKEN to a token that may read it"
+        raise Unusable(f"`{os.environ['HF_MODEL_ID']}` is gated: {advice}") from None
 
 
 def load(folder: Path | None) -> Any:
@@ -142,9 +149,8 @@ def load(folder: Path | None) -> Any:
         return Rewriter(model, tokenizer, str(task), key)
     if task == ANSWERING and task not in transformers.pipelines.get_supported_tasks():
         model = transformers.AutoModelForQuestionAnswering.from_pretrained(name, **options)
-        return Answerer(
-            model.to(device), transformers.AutoTokenizer.from_pretrained(name, **options)
-        )
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, **options)
+        return Answerer(model.to(device), tokenizer)
     return transformers.pipeline(task, model=name, device=device, **options)
 
 

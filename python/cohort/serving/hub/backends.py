@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers
+from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokenizer
 
 from ..pipelines import is_trusted
 
@@ -36,9 +37,7 @@ class Backend:
     settings: tuple[str, ...] = ("max_length",)
 
     def __init__(self, config: Any) -> None:
-        self.tokenizer = transformers.AutoTokenizer.from_pretrained(
-            ".", trust_remote_code=is_trusted()
-        )
+        self.tokenizer = AutoTokenizer.from_pretrained(".", trust_remote_code=is_trusted())
         self.generation = transformers.GenerationConfig.from_model_config(config)
         if os.path.exists("generation_config.json"):
             self.generation = transformers.GenerationConfig.from_pretrained(".")
@@ -66,7 +65,7 @@ class Vllm(Backend):
         names = ("temperature", "top_p", "min_p", "min_tokens", "logprobs")
         penalties = (f"{name}_penalty" for name in ("repetition", "presence", "frequency"))
         parameters = self.vllm.SamplingParams(
-            **{name: text.asked[name] for name in (*names, *penalties)},
+            **{name: text.asked[name] for name in (*names, *penalties) if name in text.asked},
             top_k=min(text.asked["top_k"] or 0, self.vocabulary),
             logit_bias=dict(text.asked["logit_bias"]) or None,
             seed=text.seed % 2**63,
@@ -105,14 +104,9 @@ class Transformers(Backend):
         has_gpu = torch.cuda.is_available()
         options = {"dtype": TYPES.get(weights, "auto" if has_gpu else "float32")}
         if weights in QUANTISED:
-            options["quantization_config"] = transformers.BitsAndBytesConfig(
-                **{QUANTISED[weights]: True}
-            )
-        kind = (
-            transformers.AutoModelForCausalLM
-            if self.continues
-            else transformers.AutoModelForSeq2SeqLM
-        )
+            bits = {QUANTISED[weights]: True}
+            options["quantization_config"] = transformers.BitsAndBytesConfig(**bits)
+        kind = AutoModelForCausalLM if self.continues else AutoModelForSeq2SeqLM
         self.model, found = kind.from_pretrained(
             ".",
             device_map="auto" if has_gpu else "cpu",
@@ -123,18 +117,17 @@ class Transformers(Backend):
         if missing := sorted(found["missing_keys"]):
             raise ValueError(f"the files lack `{missing[0]}`: expected a whole language model")
         # The model's other wishes, such as a beam search, would not fit the requests.
-        kept = {
-            name: value
-            for name, value in vars(self.generation).items()
-            if name.endswith("_token_id")
-        }
-        self.model.generation_config = transformers.GenerationConfig(
-            **kept | {"eos_token_id": None, "forced_eos_token_id": None}
-        )
+        kept = {name: it for name, it in vars(self.generation).items() if name.endswith("token_id")}
+        kept |= {"eos_token_id": None, "forced_eos_token_id": None}
+        self.model.generation_config = transformers.GenerationConfig(**kept)
         self.turns: dict[Text, queue.SimpleQueue[bool] | None] = {}
         self.chosen: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def add(self, text: Text) -> None:
+        if text.asked.get("watermark", False) not in (True, False):
+            raise ValueError("`watermark` must be true or false")
+        if text.asked.get("typical_p", 1) < 1 and not text.asked["temperature"]:
+            raise ValueError("`typical_p` needs sampling: set `do_sample` or `temperature`")
         self.turns[text] = None
 
     def remove(self, text: Text) -> None:
@@ -153,24 +146,24 @@ class Transformers(Backend):
     def write(self, text: Text, turn: queue.SimpleQueue[bool]) -> None:
         asked, device = text.asked, self.model.device
         counts: collections.Counter[int] = collections.Counter()
+        once, each = asked.get("presence_penalty", 0), asked.get("frequency_penalty", 0)
+        random = torch.Generator(device).manual_seed(text.seed)
 
         def choose(tokens: Any, logits: Any) -> Any:
             logprobs = logits[0].log_softmax(0)
+            if logprobs.isnan().any():
+                raise ArithmeticError("its numbers have overflowed: use bfloat16 or float32")
             for token, bias in asked["logit_bias"]:
                 logits[0, token] += bias
-            for token, count in (
-                counts.items() if asked["presence_penalty"] or asked["frequency_penalty"] else ()
-            ):
-                logits[0, token] -= asked["presence_penalty"] + count * asked["frequency_penalty"]
+            for token, count in counts.items() if once or each else ():
+                logits[0, token] -= once + count * each
             if counts.total() < asked["min_tokens"]:
                 logits[0, list(text.ends)] = -torch.inf
             for processor in processors:
                 logits = processor(tokens, logits)
-            token = int(
-                logits.softmax(1).multinomial(1, generator=random)
-                if asked["temperature"]
-                else logits.argmax()
-            )
+            token = int(logits.argmax())
+            if asked["temperature"]:
+                token = int(logits.softmax(1).multinomial(1, generator=random))
             counts[token] += 1
             top = logprobs.topk(asked["logprobs"] or 0)
             best = [(at, float(logprobs[at])) for at in top.indices.tolist()]
@@ -181,10 +174,7 @@ class Transformers(Backend):
 
         with contextlib.suppress(GeneratorExit):
             try:
-                random, processors = (
-                    torch.Generator(device).manual_seed(text.seed),
-                    self.processors(asked),
-                )
+                processors = self.processors(asked)
                 prompt = torch.tensor([text.prompt], device=device)
                 options = {"attention_mask": torch.ones_like(prompt), "max_new_tokens": text.limit}
                 self.model.generate(prompt, logits_processor=[choose], **options)
@@ -203,22 +193,18 @@ class Transformers(Backend):
             ("min_p", 0, float, transformers.MinPLogitsWarper),
             ("typical_p", 1, float, transformers.TypicalLogitsWarper),
         ][: None if asked["temperature"] else 2]
-        made = [
-            kind(number(asked[name]))
-            for name, neutral, number, kind in steps
-            if asked[name] != neutral
-        ]
-        # As in TGI, it comes first, and favours half of the tokens.
-        marks = [transformers.WatermarkLogitsProcessor] if asked["watermark"] else []
-        return [kind(self.vocabulary, self.model.device, 0.5) for kind in marks] + made
+        made = [kind(to(asked[it])) for it, idle, to, kind in steps if asked.get(it, idle) != idle]
+        if asked.get("watermark"):
+            # As in TGI, it comes first, and favours half of the tokens.
+            mark = transformers.WatermarkLogitsProcessor(self.vocabulary, self.model.device, 0.5)
+            made.insert(0, mark)
+        return made
 
 
 def load() -> Backend:
     config = transformers.AutoConfig.from_pretrained(".", trust_remote_code=is_trusted())
-    weights, architecture = (
-        os.environ.get("COHORT_WEIGHTS", ""),
-        (config.architectures or [config.model_type])[0],
-    )
+    weights = os.environ.get("COHORT_WEIGHTS", "")
+    architecture = (config.architectures or [config.model_type])[0]
     if not torch.cuda.is_available() or not importlib.util.find_spec("vllm"):
         why = "there is no GPU with vLLM"
     elif architecture not in importlib.import_module("vllm").ModelRegistry.get_supported_archs():

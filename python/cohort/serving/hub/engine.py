@@ -2,7 +2,7 @@
 
 A message is the length of a JSON document (4 bytes, little endian), and the document. This process
 greets, loads the model, and describes it. An order has a `job` with its `inputs`; one without them
-ends that job. Each step answers with a list of events: one for each new token, or a job's `error`.
+ends that job. Each step answers with a list of events: one for each new token, or why a job has failed.
 """
 
 from __future__ import annotations
@@ -17,24 +17,10 @@ import threading
 import traceback
 from typing import Any
 
-# The least and the largest value of each setting, and the one without an effect.
-RANGES: dict[str, tuple[float, float, float | None]] = {
-    "temperature": (0, 100, 1.0),
-    "top_k": (1, 2**32, None),
-    "top_p": (0, 1, 1.0),
-    "min_p": (0, 1, 0.0),
-    "typical_p": (0.001, 1, 1.0),
-    "repetition_penalty": (0.01, 100, 1.0),
-    "presence_penalty": (-2, 2, 0.0),
-    "frequency_penalty": (-2, 2, 0.0),
-    "max_tokens": (1, 2**32, None),
-    "max_length": (1, 2**32, None),
-    "no_repeat_ngram_size": (0, 100, 0),
-    "watermark": (0, 1, False),
-    "truncate": (1, 2**32, None),
-    "logprobs": (0, 20, None),
-}
-RECOMMENDED = ("repetition_penalty", "temperature", "top_k", "top_p", "min_p")
+# The value of each setting that has no effect.
+NEUTRAL = {"repetition_penalty": 1.0, "temperature": 1.0, "top_k": None, "top_p": 1.0, "min_p": 0.0}
+# The least and the largest value of those that `engine.rs` has not checked.
+RANGES = {"max_length": (1, 2**32), "typical_p": (0.001, 1), "no_repeat_ngram_size": (0, 100)}
 
 
 class Text:
@@ -43,25 +29,24 @@ class Text:
     def __init__(self, key: tuple[int, int], asked: dict[str, Any], backend: Any) -> None:
         self.key, self.asked, self.tokenizer = key, asked, backend.tokenizer
         recommended = backend.generation.to_diff_dict()
-        for name, (least, most, neutral) in RANGES.items():
-            if (value := asked.get(name)) is None:
-                is_used = name in RECOMMENDED[: None if recommended.get("do_sample") else 1]
+        for name, neutral in NEUTRAL.items():
+            if asked.get(name) is None:
+                is_used = recommended.get("do_sample") or name == "repetition_penalty"
                 asked[name] = (is_used and recommended.get(name)) or neutral
-            elif not isinstance(value, (int, float)) or not least <= value <= most:
-                raise ValueError(f"`{name}` is {value!r:.80}, expected {least} to {most}")
+        for name, (least, most) in RANGES.items():
+            if not isinstance(it := asked.get(name, least), int | float) or not least <= it <= most:
+                raise ValueError(f"`{name}` is {it!r:.80}, expected {least} to {most}")
         self.prompt = self.encode(asked["prompt"])[-(asked["truncate"] or 0) :]
         named = [*self.prompt, *asked["stop_token_ids"], *dict(asked["logit_bias"])]
-        if max(named) >= backend.vocabulary:
-            raise ValueError(
-                f"found the token {max(named)}, expected 0 to {backend.vocabulary - 1}"
-            )
+        if (token := max(named)) >= backend.vocabulary:
+            raise ValueError(f"found the token {token}, expected 0 to {backend.vocabulary - 1}")
         used = len(self.prompt) if backend.continues else 1
         if used >= backend.window or len(self.prompt) > backend.prompt_max:
             raise ValueError(
                 f"this model's maximum context length is {backend.window} tokens, "
                 f"and the prompt has {len(self.prompt)}: shorten it"
             )
-        if (length := int(asked["max_length"] or backend.window)) <= used:
+        if (length := int(asked.get("max_length", backend.window))) <= used:
             raise ValueError(f"`max_length` is {length}, expected more than the prompt's {used}")
         self.limit = min(asked["max_tokens"] or length, min(length, backend.window) - used)
         if asked["min_tokens"] > self.limit:
@@ -80,9 +65,7 @@ class Text:
             prompt = self.tokenizer.encode(prompt)
         elif isinstance(prompt, dict):
             if not self.tokenizer.chat_template:
-                raise ValueError(
-                    "this model has no chat template, so it cannot read `messages`: send a `prompt`"
-                )
+                raise ValueError("this model has no chat template: send a `prompt`, no `messages`")
             variables = {name: json.loads(value) for name, value in prompt["variables"].items()}
             text = self.tokenizer.apply_chat_template(
                 prompt["messages"], tokenize=False, add_generation_prompt=True, **variables
@@ -107,11 +90,7 @@ class Text:
 
     def add(self, token: int, logprob: float, top: list[tuple[int, float]]) -> dict[str, Any]:
         """The event for the next token."""
-        event: dict[str, Any] = {
-            "job": self.key[0],
-            "at": self.key[1],
-            "is_end": token in self.ends,
-        }
+        event: dict[str, Any] = {"is_end": token in self.ends}
         if self.asked["logprobs"] is not None:
             event["token"] = self.scored(token, logprob, top)
         self.count += 1
@@ -157,7 +136,7 @@ class Engine:
                 self.texts[text.key] = text
             except Exception as error:  # noqa: BLE001
                 self.obey({"job": job})
-                return [{"job": job, "at": at, "error": str(error)}]
+                return [{"job": job, "at": at, "mistake": str(error)[:1000]}]
         return []
 
     def step(self) -> list[dict[str, Any]]:
@@ -166,12 +145,12 @@ class Engine:
             if key not in self.texts:
                 continue
             if isinstance(token, Exception):
-                event = {"job": key[0], "at": key[1], "error": f"the model has failed: {token}"}
+                event = {"error": f"the model has failed: {token!s:.1000}"}
             else:
                 event = self.texts[key].add(*token)
             if event.keys() & {"reason", "error"}:
                 self.backend.remove(self.texts.pop(key))
-            events.append(event)
+            events.append(event | {"job": key[0], "at": key[1]})
         return events
 
 
@@ -179,7 +158,7 @@ def main(server: socket.socket) -> None:
     orders: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
 
     def send(document: Any) -> None:
-        body = json.dumps(document).encode()
+        body = json.dumps(document, ensure_ascii=False, allow_nan=False).encode(errors="replace")
         server.sendall(len(body).to_bytes(4, "little") + body)
 
     def receive() -> None:

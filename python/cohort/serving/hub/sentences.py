@@ -7,7 +7,6 @@ import sys
 from typing import Any
 
 from ..formats import Refused
-from ..script import Unusable
 
 
 class Sentences:
@@ -20,7 +19,7 @@ class Sentences:
         try:
             import sentence_transformers
         except ImportError:
-            raise Unusable("add sentence-transformers to the model's requirements") from None
+            raise Refused(400, "add sentence-transformers to the model's requirements") from None
         model = getattr(sentence_transformers, kind)(self.name, **self.options).eval()
         for part in model.modules():
             if type(part).__name__ in ("BertModel", "RobertaModel", "XLMRobertaModel"):
@@ -38,52 +37,37 @@ class Sentences:
             raise Refused(400, f"the model has {ranker.num_labels} classes, expected one score")
         return ranker
 
-    def prompt(self, name: Any) -> str:
-        """What the model's files put before a text."""
-        prompts = {name: text for name, text in self.embedder.prompts.items() if text}
-        if name is not None and (not isinstance(name, str) or name not in prompts):
-            raise Refused(400, f"`prompt_name` is {name!r:.80}, expected one of {list(prompts)}")
-        return str(prompts.get(name or self.embedder.default_prompt_name, ""))
+    def embed(self, texts: list[str]) -> Any:
+        return self.embedder.encode(texts, show_progress_bar=False)
 
-    def embed(self, texts: list[str], prompt: str) -> Any:
-        return self.embedder.encode(texts, prompt=prompt, show_progress_bar=False)
-
-    def count(self, texts: list[str], prompt: str) -> int:
+    def count(self, texts: list[str]) -> int:
         """The tokens that the model reads."""
+        prompt = self.embedder.prompts.get(self.embedder.default_prompt_name)
         features = self.embedder.preprocess(texts, prompt=prompt)
-        return (
-            int(features["attention_mask"].sum())
-            if "attention_mask" in features
-            else len(features["input_ids"])
-        )
+        mask = features.get("attention_mask")
+        return len(features["input_ids"]) if mask is None else int(mask.sum())
 
-    def rank(self, query: str, texts: list[str]) -> list[tuple[int, float]]:
-        """The places of the texts with their scores, the best first."""
-        scores = self.ranker.predict([(query, text) for text in texts], show_progress_bar=False)
-        return sorted(enumerate(scores.tolist()), key=lambda pair: -pair[1])
+    def rank(self, query: str, texts: list[str]) -> list[dict[str, Any]]:
+        found = self.ranker.rank(query, texts, show_progress_bar=False)
+        return [{"index": it["corpus_id"], "score": it["score"]} for it in found]
 
 
 def fuse(model: Any) -> None:
     """Lets BERT on a processor skip the padding, with matrices that are packed once."""
     import torch
+    from torch.nn.functional import scaled_dot_product_attention
     from transformers.modeling_outputs import BaseModelOutputWithPooling
 
-    config, usual = model.config, model.forward
-    is_plain = (
-        config.hidden_act == "gelu" and not config.is_decoder and model.dtype == torch.float32
-    )
-    if not is_plain or model.device.type != "cpu" or not torch.backends.mkldnn.is_available():
+    config, usual, mkldnn = model.config, model.forward, torch.ops.mkldnn
+    is_plain = config.hidden_act == "gelu" and not config.is_decoder
+    if not is_plain or (model.device.type, model.dtype) != ("cpu", torch.float32):
         return
 
     def linear(*parts: Any, then: str = "none") -> Any:
-        weight, bias = (
-            torch.cat([getattr(it, name).detach() for it in parts]) for name in ("weight", "bias")
-        )
-        packed, exact = (
-            torch.ops.mkldnn._reorder_linear_weight(weight, 256),
-            "none" if then == "gelu" else "",
-        )
-        return lambda rows: torch.ops.mkldnn._linear_pointwise(rows, packed, bias, then, [], exact)
+        weight = torch.cat([it.weight.detach() for it in parts])
+        bias = torch.cat([it.bias.detach() for it in parts])
+        packed, exact = mkldnn._reorder_linear_weight(weight, 256), "none" if then == "gelu" else ""
+        return lambda rows: mkldnn._linear_pointwise(rows, packed, bias, then, [], exact)
 
     def forward(
         input_ids: Any, attention_mask: Any, token_type_ids: Any = None, **rest: Any
@@ -93,14 +77,11 @@ def fuse(model: Any) -> None:
         states = model.embeddings(input_ids=input_ids, token_type_ids=token_type_ids)
         (count, length, width), places = states.shape, attention_mask.flatten().nonzero()[:, 0]
         rows, seen = states.view(-1, width)[places], attention_mask.bool()[:, None, None]
+        size = width // config.num_attention_heads
         padded = rows.new_zeros(count * length, 3 * width)
         for layer, (split, join, widen, narrow) in zip(model.encoder.layer, matrices, strict=True):
-            heads = padded.index_copy_(0, places, split(rows)).view(
-                count, length, 3, config.num_attention_heads, -1
-            )
-            found = torch.nn.functional.scaled_dot_product_attention(
-                *heads.permute(2, 0, 3, 1, 4), seen
-            )
+            heads = padded.index_copy_(0, places, split(rows)).view(count, length, 3, -1, size)
+            found = scaled_dot_product_attention(*heads.permute(2, 0, 3, 1, 4), seen)
             found = found.transpose(1, 2).reshape(-1, width).index_select(0, places)
             rows = layer.attention.output.LayerNorm(join(found).add_(rows))
             rows = layer.output.LayerNorm(narrow(widen(rows)).add_(rows))

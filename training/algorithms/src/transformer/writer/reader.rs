@@ -28,6 +28,60 @@ const TOP_MAX: u32 = 20;
 /// Most tokens and alternatives that the answers to one body report: each takes some 100 bytes.
 const SCORED_MAX: u64 = 1 << 20;
 
+impl GenerateInput {
+    /// Checks what is the same for all models.
+    ///
+    /// # Errors
+    /// The first setting that is out of its range.
+    pub fn check(&self) -> Result<(), String> {
+        let (name, found) = match &self.prompt {
+            Prompt::Text(text) => ("prompt", text.len()),
+            Prompt::Chat(talk) => ("messages", talk.bytes()),
+            Prompt::Tokens(tokens) => ("prompt", usize::from(!tokens.is_empty())),
+        };
+        if found == 0 {
+            return Err(format!("`{name}` is empty, expected some text to continue"));
+        }
+        if found > PROMPT_BYTES_MAX {
+            return Err(format!("`{name}` has {found} bytes, expected at most {PROMPT_BYTES_MAX}"));
+        }
+        let max_tokens = if self.is_unlimited { MAX_TOKENS_MAX } else { self.max_tokens };
+        for (name, found, least, most) in [
+            ("max_tokens", max_tokens, u32::from(!self.echo), MAX_TOKENS_MAX),
+            ("min_tokens", self.min_tokens, 0, max_tokens),
+            ("logprobs", self.logprobs.unwrap_or(0), 0, TOP_MAX),
+        ] {
+            if !(least..=most).contains(&found) {
+                return Err(format!("`{name}` is {found}, expected {least} to {most}"));
+            }
+        }
+        if let Some(found) = self.temperature.filter(|t| !(0.0..=TEMPERATURE_MAX).contains(t)) {
+            return Err(format!("`temperature` is {found}, expected 0 to {TEMPERATURE_MAX}"));
+        }
+        for (name, value) in [("top_k", self.top_k), ("truncate", self.truncate)] {
+            if value == Some(0) {
+                return Err(format!("`{name}` is 0, expected at least 1, or leave it out"));
+            }
+        }
+        if self.stop.len() > STOPS_MAX {
+            let found = self.stop.len();
+            return Err(format!("`stop` has {found} texts, expected at most {STOPS_MAX}"));
+        }
+        let mut lengths = self.stop.iter().map(String::len);
+        if let Some(found) = lengths.find(|bytes| !(1..=STOP_BYTES_MAX).contains(bytes)) {
+            return Err(format!(
+                "`stop` has a text of {found} bytes, expected 1 to {STOP_BYTES_MAX}"
+            ));
+        }
+        if let Some((_, found)) =
+            self.logit_bias.iter().find(|it| !(-100.0..=100.0).contains(&it.1))
+        {
+            return Err(format!("`logit_bias` has the value {found}, expected -100 to 100"));
+        }
+        self.shaping.check()
+    }
+}
+
 /// The tokenizer, the chat template and the settings of a language model.
 pub struct Reader {
     pub(super) tokenizer: Arc<TextTokenizer>,
@@ -162,49 +216,13 @@ impl Reader {
 
     /// Checks all that needs no tokenising.
     pub(super) fn check(&self, input: &GenerateInput) -> Result<(), String> {
-        let (name, found, ids) = match &input.prompt {
-            Prompt::Text(text) => ("prompt", text.len(), &[][..]),
-            Prompt::Chat(talk) => ("messages", self.template().map(|_| talk.bytes())?, &[][..]),
-            Prompt::Tokens(tokens) => ("prompt", usize::from(!tokens.is_empty()), &tokens[..]),
+        let ids = match &input.prompt {
+            Prompt::Text(_) => &[][..],
+            Prompt::Chat(_) => self.template().map(|_| &[][..])?,
+            Prompt::Tokens(tokens) => &tokens[..],
         };
-        if found == 0 {
-            return Err(format!("`{name}` is empty, expected some text to continue"));
-        }
-        if found > PROMPT_BYTES_MAX {
-            return Err(format!("`{name}` has {found} bytes, expected at most {PROMPT_BYTES_MAX}"));
-        }
-        let max_tokens = if input.is_unlimited { MAX_TOKENS_MAX } else { input.max_tokens };
-        for (name, found, least, most) in [
-            ("max_tokens", max_tokens, u32::from(!input.echo), MAX_TOKENS_MAX),
-            ("min_tokens", input.min_tokens, 0, max_tokens),
-            ("logprobs", input.logprobs.unwrap_or(0), 0, TOP_MAX),
-        ] {
-            if !(least..=most).contains(&found) {
-                return Err(format!("`{name}` is {found}, expected {least} to {most}"));
-            }
-        }
-        if let Some(found) = input.temperature.filter(|t| !(0.0..=TEMPERATURE_MAX).contains(t)) {
-            return Err(format!("`temperature` is {found}, expected 0 to {TEMPERATURE_MAX}"));
-        }
-        for (name, value) in [("top_k", input.top_k), ("truncate", input.truncate)] {
-            if value == Some(0) {
-                return Err(format!("`{name}` is 0, expected at least 1, or leave it out"));
-            }
-        }
-        if input.stop.len() > STOPS_MAX {
-            let found = input.stop.len();
-            return Err(format!("`stop` has {found} texts, expected at most {STOPS_MAX}"));
-        }
-        let mut lengths = input.stop.iter().map(String::len);
-        if let Some(found) = lengths.find(|bytes| !(1..=STOP_BYTES_MAX).contains(bytes)) {
-            return Err(format!(
-                "`stop` has a text of {found} bytes, expected 1 to {STOP_BYTES_MAX}"
-            ));
-        }
-        let (biased, biases): (Vec<u32>, Vec<f32>) = input.logit_bias.iter().copied().unzip();
-        if let Some(found) = biases.iter().find(|bias| !(-100.0..=100.0).contains(*bias)) {
-            return Err(format!("`logit_bias` has the value {found}, expected -100 to 100"));
-        }
+        input.check()?;
+        let biased = Vec::from_iter(input.logit_bias.iter().map(|it| it.0));
         let last = self.tokenizer.vocabulary() as u32 - 1;
         let stops = &input.stop_tokens[..];
         for (name, tokens) in [("prompt", ids), ("logit_bias", &biased), ("stop_token_ids", stops)]
@@ -213,8 +231,7 @@ impl Reader {
                 return Err(format!("`{name}` has the token {found}, expected 0 to {last}"));
             }
         }
-        self.adapter(&input.adapter)?;
-        input.shaping.check()
+        self.adapter(&input.adapter).map(drop)
     }
 
     fn template(&self) -> Result<&ChatTemplate, String> {
