@@ -1,27 +1,24 @@
 """The examples of Object2Vec, Seq2Seq and Semantic Segmentation, beside plain PyTorch.
 
 Each peer is written for this script, with the example's sizes, batches and steps and none of
-Cohort's code. Its time includes its imports. The variable SCALE multiplies the steps.
+Cohort's code. It validates as often, and its time includes its imports.
 
 Needs torch, torchvision and timm, and `fetch.py movie-pairs sounds nuclei`.
 """
 
 import itertools
 import json
-import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pair
 
-SCALE = int(os.environ.get("SCALE", "1"))
-
 
 def case(name: str, peer: Any, metric: str) -> pair.Case:
     text = (pair.DATA.parent / f"{name}.toml").read_text().replace('"data/', '"{data}/')
     text = re.sub(r"(?m)^(name|bleu_sample_size) = .*", "", text)
-    text = re.sub(r"(epochs|batches) = (\d+)", lambda it: f"{it[1]} = {int(it[2]) * SCALE}", text)
     return pair.Case(name, text, {"PyTorch": peer}, metric, "error" not in metric, 1 / 1.1)
 
 
@@ -29,16 +26,20 @@ def read(folder: Path) -> list[list[Any]]:
     return [[*map(json.loads, (folder / f"{it}.jsonl").open())] for it in ("train", "test")]
 
 
-def fit(model: Any, rate: float, steps: int, rows: Any, size: int, loss: Any) -> None:
+def fit(model: Any, rate: float, epochs: int, rows: Any, size: int, loss: Any) -> Iterator[int]:
+    """Pauses after each epoch, which has at most 1,000 steps."""
     import torch
 
     optimizer = torch.optim.Adam(model.parameters(), rate)
     loader = torch.utils.data.DataLoader(rows, size, shuffle=True, collate_fn=list)
-    for batch in itertools.islice((it for _ in range(steps) for it in loader), steps):
-        optimizer.zero_grad()
-        loss(batch).backward()
-        optimizer.step()
-    model.eval().requires_grad_(False)
+    for epoch in range(epochs):
+        model.train().requires_grad_(True)
+        for batch in itertools.islice(loader, 1000):
+            optimizer.zero_grad()
+            loss(batch).backward()
+            optimizer.step()
+        model.eval().requires_grad_(False)
+        yield epoch
 
 
 def ratings(data: Path, clock: pair.Clock) -> float:
@@ -59,8 +60,8 @@ def ratings(data: Path, clock: pair.Clock) -> float:
         return (stars - torch.tensor([it["label"] for it in rows])).square().mean()
 
     train, test = read(data / "movie-pairs")
-    fit(nn.ModuleList([*towers, head]), 0.002, 4 * 313 * SCALE, train, 256, loss)
-    return float(loss(test))
+    epochs = fit(nn.ModuleList([*towers, head]), 0.002, 4, train, 256, loss)
+    return min(float(loss(test)) for _ in epochs)
 
 
 def sounds(data: Path, clock: pair.Clock) -> float:
@@ -72,12 +73,8 @@ def sounds(data: Path, clock: pair.Clock) -> float:
 
     (train, test), numbers = read(data / "sounds"), {"<pad>": 0}
     encoder, decoder = nn.LSTM(64, 64, bidirectional=True), nn.LSTMCell(192, 128)
-    table, key, mix, output = (
-        nn.Embedding(70, 64),
-        nn.Linear(128, 128),
-        nn.Linear(256, 128),
-        nn.Linear(128, 70),
-    )
+    key, mix = nn.Linear(128, 128), nn.Linear(256, 128)
+    table, output = nn.Embedding(70, 64), nn.Linear(128, 70)
 
     def padded(texts: list[str]) -> Any:
         rows = [[numbers.setdefault(it, len(numbers)) for it in text.split()] for text in texts]
@@ -97,7 +94,7 @@ def sounds(data: Path, clock: pair.Clock) -> float:
         return output(torch.stack(fed[1:]))[target[1:] > 0], target[1:][target[1:] > 0]
 
     model = nn.ModuleList([encoder, decoder, table, key, mix, output])
-    fit(model, 0.003, 1000 * SCALE, train, 64, lambda it: nn.CrossEntropyLoss()(*predict(it)))
+    next(fit(model, 0.003, 1, train, 64, lambda it: nn.CrossEntropyLoss()(*predict(it))))
     logits, right = predict(test)
     return float((logits.argmax(1) == right).float().mean())
 
@@ -108,27 +105,24 @@ def nuclei(data: Path, clock: pair.Clock) -> float:
     import timm
     import torch
     from torchvision import io, tv_tensors
-    from torchvision.models.segmentation import fcn
+    from torchvision.models.segmentation.fcn import FCNHead
     from torchvision.transforms import v2
 
-    def load(name: str) -> list[Any]:
-        paths = [sorted((data / "nuclei" / it).iterdir()) for it in (name, f"{name}_annotation")]
-        images = [(io.decode_image(it, "RGB") / 255 - 0.45) / 0.225 for it in paths[0]]
-        return [
-            *zip(images, (tv_tensors.Mask(io.decode_image(it)[0]) for it in paths[1]), strict=True)
-        ]
+    def load(name: str) -> Iterator[Any]:
+        for path in sorted((data / "nuclei" / name).iterdir()):
+            mask = io.decode_image(data / f"nuclei/{name}_annotation" / path.name)[0]
+            yield (io.decode_image(path, "RGB") / 255 - 0.45) / 0.225, tv_tensors.Mask(mask)
 
-    def predict(rows: list[Any]) -> tuple[Any, Any]:
+    def predict(rows: Any) -> tuple[Any, Any]:
         images, masks = map(torch.stack, zip(*rows, strict=True))
-        return model(images)["out"], masks.long()
+        return v2.functional.resize(head(body.forward_features(images)), [64, 64]), masks.long()
 
-    options = {"features_only": True, "output_stride": 8, "feature_cls": "dict"}
-    body = timm.create_model("resnet18.a1_in1k", True, out_indices=[4], out_map=["out"], **options)
-    model, loss = fcn.FCN(body, fcn.FCNHead(512, 2)), torch.nn.CrossEntropyLoss(ignore_index=255)
-    crop = v2.RandomCrop(64, pad_if_needed=True, fill={tv_tensors.Mask: 255, "others": 0})
-    vary = v2.Compose([v2.RandomResize(32, 128), v2.RandomHorizontalFlip(), crop])
-    fit(model, 1e-3, 48 * SCALE, load("train"), 8, lambda it: loss(*predict([*map(vary, it)])))
-    logits, true = predict(load("validation"))
+    body, head = timm.create_model("resnet18.a1_in1k", True, output_stride=8), FCNHead(512, 2)
+    vary = v2.Compose([v2.RandomResize(64, 256), v2.RandomHorizontalFlip(), v2.RandomCrop(64)])
+    model, loss = torch.nn.ModuleList([body, head]), torch.nn.CrossEntropyLoss()
+    held = [(v2.functional.resize(image, [128, 128]), mask) for image, mask in load("validation")]
+    for _ in fit(model, 1e-3, 5, [*load("train")], 8, lambda it: loss(*predict(map(vary, it)))):
+        logits, true = predict(held)
     masks = [(logits.argmax(1) == at, true == at) for at in (0, 1)]
     return float(sum((said & right).sum() / (said | right).sum() for said, right in masks) / 2)
 

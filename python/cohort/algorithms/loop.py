@@ -38,6 +38,23 @@ def load(folder: Path, make: Callable[..., Any]) -> Any:
     return network.to(device()).eval()
 
 
+def optimizer(job: Job, kind: str, network: Any) -> Any:
+    given = job.settings
+    options = {"lr": given["learning_rate"], "weight_decay": given["weight_decay"]}
+    momentum = {"momentum": given.get("momentum", 0)}
+    # As in MXNet, adadelta has no rate. With the usual ones, it would learn nothing.
+    if kind == "adadelta" and "learning_rate" in job.given:
+        job.say("hyperparameter `learning_rate` has no effect with adadelta")
+    make, own = {
+        "adam": (torch.optim.Adam, {"fused": True}),
+        "sgd": (torch.optim.SGD, momentum),
+        "rmsprop": (torch.optim.RMSprop, momentum | {"alpha": 0.9}),
+        "adagrad": (torch.optim.Adagrad, {}),
+        "adadelta": (torch.optim.Adadelta, {"lr": 1.0}),
+    }[kind]
+    return make(network.parameters(), **options | own)
+
+
 class Checkpoint:
     def __init__(self, job: Job, network: Any, optimizer: Any) -> None:
         self.job, self.parts = job, {"network": network, "optimizer": optimizer}

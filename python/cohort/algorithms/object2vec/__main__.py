@@ -6,7 +6,6 @@ import random
 from typing import Any
 
 import torch
-from torch import optim
 from torch.nn import functional
 
 from ...files import Refusal
@@ -15,9 +14,6 @@ from ..job import Job
 from ..results import Measured
 from .data import Pairs, pretrain
 from .network import Network
-
-OPTIMIZERS = {it.__name__.lower(): it for it in (optim.Adadelta, optim.Adagrad, optim.RMSprop)}
-OPTIMIZERS |= {"adam": optim.Adam, "sgd": optim.SGD}
 
 
 def complete(job: Job) -> None:
@@ -34,7 +30,7 @@ def complete(job: Job) -> None:
         given[own] = first
 
 
-def create(job: Job, labels: Any) -> Network:
+def create(job: Job, labels: Any) -> Any:
     given = job.settings
     if labels.min() == labels.max() and not (labels[0] and given["negative_sampling_rate"]):
         advice = "add pairs with another label, or use the label 1 and negative_sampling_rate"
@@ -45,8 +41,7 @@ def create(job: Job, labels: Any) -> Network:
             pretrain(job, f"enc{at}", encoder.embedding.weight)
     if network.is_regression:
         network.head[-1].bias.data.fill_(float(labels.mean()))
-    network.to(loop.device())
-    return network
+    return network.to(loop.device())
 
 
 def judge(network: Network, outputs: Any, labels: Any) -> dict[str, Any]:
@@ -70,9 +65,7 @@ def train(job: Job) -> None:
     complete(job)
     data = {it: Pairs(job, it) for it in ("train", "validation", "test") if it in job.channels}
     given, pairs, network = job.settings, data["train"], create(job, data["train"].labels)
-    free, kind = [it for it in network.parameters() if it.requires_grad], given["optimizer"]
-    options = {"weight_decay": given["weight_decay"]} | ({"fused": True} if kind == "adam" else {})
-    run = loop.Loop(job, network, OPTIMIZERS[kind](free, given["learning_rate"], **options))
+    run = loop.Loop(job, network, loop.optimizer(job, given["optimizer"], network))
 
     def of_epoch(dice: random.Random) -> list[Any]:
         rows = pairs.rows(given["negative_sampling_rate"], dice.getrandbits(64))

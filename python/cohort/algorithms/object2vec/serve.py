@@ -15,7 +15,7 @@ from .network import Network
 
 class Served(Defaults):
     def load(self, folder: Path) -> Any:
-        return loop.load(folder, Network).requires_grad_(False)
+        return loop.load(folder, Network)
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         rows, sides = instances.rows(body, content_type), {}

@@ -1,1 +1,1 @@
-"""Sequence-to-Sequence: a recurrent or convolutional encoder and decoder, with attention."""
+"""Sequence-to-Sequence: a recurrent encoder and decoder, with attention."""

@@ -14,7 +14,7 @@ from torch.nn import functional
 from ...files import Refusal
 from .. import loop, pictures, sequences
 from ..job import Job
-from .data import SIDES, Pairs, words_of
+from .data import SIDES, Pairs, read, words_of
 from .network import UNKNOWN, Network
 
 
@@ -58,23 +58,15 @@ def bleu(network: Network, pairs: Pairs, count: int) -> float:
     return float(precision * min(1, math.exp(1 - counts[0, 2] / counts[0, 1])))
 
 
-def optimizer_of(given: dict[str, Any], network: Network) -> Any:
-    make, options = {
-        "adam": (torch.optim.Adam, {"fused": True}),
-        "sgd": (torch.optim.SGD, {"momentum": given["momentum"]}),
-        "rmsprop": (torch.optim.RMSprop, {"momentum": given["momentum"], "alpha": 0.9}),
-    }[given["optimizer_type"]]
-    decay = given["weight_decay"]
-    return make(network.parameters(), given["learning_rate"], weight_decay=decay, **options)
-
-
 def train(job: Job) -> None:
     if "validation" not in job.channels:
         raise Refusal("the channel validation is missing; its pairs decide when training ends")
-    given = job.settings
-    given |= {f"{side}_words": words_of(job, side) for side in SIDES}
-    pairs, held, network = Pairs(job, "train"), Pairs(job, "validation"), Network(given)
-    run = loop.Loop(job, network.to(loop.device()), optimizer_of(given, network))
+    given, rows = job.settings, [*read(job, "train")]
+    given |= {f"{side}_words": words_of(job, side, rows) for side in SIDES}
+    pairs, held = Pairs(job, "train", rows), Pairs(job, "validation", read(job, "validation"))
+    del rows
+    network = Network(given).to(loop.device())
+    run = loop.Loop(job, network, loop.optimizer(job, given["optimizer_type"], network))
     objective, state = given["optimized_metric"], run.state
     sample = given["bleu_sample_size"] or -(objective == "bleu")
 
@@ -84,8 +76,7 @@ def train(job: Job) -> None:
 
     def review(is_last: bool) -> None:
         metrics = metrics_of("train", **state["sums"]) | guess(network, held)[0]
-        with torch.no_grad():
-            metrics |= {"validation:bleu": bleu(network, held, sample)} if sample else {}
+        metrics |= {"validation:bleu": bleu(network, held, sample)} if sample else {}
         loss = metrics[f"validation:{objective}"] * (1 if objective == "perplexity" else -1)
         # BLEU is 0 for a while, in which the model does learn.
         run.report(state["step"], metrics, loss or metrics["validation:perplexity"], 0)
@@ -104,10 +95,8 @@ def train(job: Job) -> None:
             review(is_last)
 
     def draw(_: int) -> list[Any]:
-        _metrics, tokens, guesses = guess(network, held)
-        return [
-            pictures.confusion("next token, validation", tokens, guesses, given["target_words"])
-        ]
+        tokens, words = guess(network, held)[1:], given["target_words"]
+        return [pictures.confusion("next token, validation", *tokens, words)]
 
     run.finish(lambda: loop.save(job.model, network, [given]), draw)
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy
@@ -18,10 +17,11 @@ from .network import END, START, SYMBOLS, UNKNOWN
 
 SIDES = {"source": "vocab.src.json", "target": "vocab.trg.json"}
 WORDS_MAX = 50_000
+# The place of a pair, and its source and target as texts or lists of numbers.
+Row = tuple[str, list[Any]]
 
 
-def read(job: Job, name: str) -> Iterator[tuple[str, list[Any]]]:
-    """The place of each pair, and its source and target as texts or lists of numbers."""
+def read(job: Job, name: str) -> Iterator[Row]:
     for path in job.channels[name].files():
         if not is_recordio(path):
             for place, line in lines([path]):
@@ -40,11 +40,11 @@ def read(job: Job, name: str) -> Iterator[tuple[str, list[Any]]]:
             yield place, [list(record.features[it].values) for it in SIDES]
 
 
-def words_of(job: Job, side: str) -> list[str]:
+def words_of(job: Job, side: str, rows: Iterable[Row]) -> list[str]:
     """By their numbers. Without the channel vocab, they are the most frequent of channel train."""
     if "vocab" not in job.channels:
         at = [*SIDES].index(side)
-        counts = Counter(word for _, pair in read(job, "train") for word in pair[at].split())
+        counts = Counter(word for _, pair in rows for word in pair[at].split())
         return [*SYMBOLS, *(it for it, _ in counts.most_common(WORDS_MAX) if it not in SYMBOLS)]
     paths = [it for it in job.channels["vocab"].files() if it.name == SIDES[side]]
     found = vocabulary(paths[0]) if paths else {}
@@ -57,7 +57,7 @@ def words_of(job: Job, side: str) -> list[str]:
 
 def numbering(words: list[str]) -> dict[str, int]:
     """A text such as `</s>` is an unknown word."""
-    return dict(itertools.islice(zip(words, itertools.count()), len(SYMBOLS), None))
+    return {word: at for at, word in enumerate(words) if at >= len(SYMBOLS)}
 
 
 def tokens_of(found: Any, numbers: Mapping[str, int], place: str) -> list[int]:
@@ -67,11 +67,11 @@ def tokens_of(found: Any, numbers: Mapping[str, int], place: str) -> list[int]:
 
 
 class Pairs:
-    def __init__(self, job: Job, name: str) -> None:
+    def __init__(self, job: Job, name: str, rows: Iterable[Row]) -> None:
         given, sources, targets, count = job.settings, [], [], 0
         numbers = [numbering(given[f"{side}_words"]) for side in SIDES]
         most = given["max_seq_len_source"], given["max_seq_len_target"]
-        for place, pair in read(job, name):
+        for place, pair in rows:
             source, target = map(tokens_of, pair, numbers, [place] * 2)
             count += 1
             if 0 < len(source) <= most[0] and 0 < len(target) <= most[1]:

@@ -28,7 +28,8 @@ class Network(nn.Module):  # type: ignore[misc]
         self.encoder = Bidirectional(cell, given["num_embed_source"], width)
         upper = range(given["num_layers_encoder"] - 1)
         self.upper = nn.ModuleList(cell(width, width, batch_first=True) for _ in upper)
-        self.decoder = cell(given["num_embed_target"], width, count, batch_first=True)
+        inputs = [given["num_embed_target"], *[width] * (count - 1)]
+        self.decoder = nn.ModuleList(cell(it, width, batch_first=True) for it in inputs)
         # The decoder's state: its parts, its layers, the rows, and its width.
         self.shape = (1 + (cell is nn.LSTM), count, -1, width)
         self.first = nn.Linear(width, self.shape[0] * count * width)
@@ -47,13 +48,16 @@ class Network(nn.Module):  # type: ignore[misc]
 
     def decode(self, tokens: Any, memory: list[Any], state: Any) -> tuple[Any, Any, Any]:
         """The inputs of `output`, the weights of the source's tokens in each, and the next state."""
-        (values, keys, mask), given = memory, self.given
+        (values, keys, mask), given, states = memory, self.given, list[Any]()
         found = dropout(self.target(tokens), given["embed_dropout_target"], self.training)
-        found, parts = self.decoder(found, (*state,) if len(state) == 2 else state[0])
+        for layer, own in zip(self.decoder, state.split(1, 1), strict=True):
+            output, parts = layer(found, (*own,) if len(own) == 2 else own[0])
+            found = output + found if states and given["rnn_residual_connections"] else output
+            states.append(torch.stack([*parts]).view_as(own))
         weights = (found @ keys.mT).masked_fill(~mask[:, None], -math.inf).softmax(2)
         both = torch.cat([found, weights @ values], 2)
         both = dropout(both, given["rnn_decoder_hidden_dropout"], self.training)
-        return self.mix(both).tanh(), weights, torch.stack([*parts]).view(self.shape)
+        return self.mix(both).tanh(), weights, torch.cat(states, 1)
 
     def forward(self, source: Any, target: Any) -> tuple[Any, Any]:
         """The logits of the target's tokens after START, and those tokens."""
@@ -61,6 +65,7 @@ class Network(nn.Module):  # type: ignore[misc]
         found = self.decode(tokens[:, :-1], *self.encode(*source))[0]
         return self.output(found[mask[:, 1:]]), tokens[:, 1:][mask[:, 1:]]
 
+    @torch.no_grad()  # type: ignore[untyped-decorator, misc, unused-ignore]
     def search(self, tokens: Any, mask: Any) -> list[tuple[list[int], Any]]:
         """For each source, the target with the best mean score, and its matrix of attention."""
         beams, rows, lengths = self.given["beam_size"], len(tokens), mask.sum(1)

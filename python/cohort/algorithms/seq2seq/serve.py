@@ -18,7 +18,7 @@ BATCH, TOKENS_MAX = 32, 1000
 
 class Served(Defaults):
     def load(self, folder: Path) -> Any:
-        network = loop.load(folder, Network).requires_grad_(False)
+        network = loop.load(folder, Network)
         self.numbers = numbering(network.given["source_words"])
         return network
 
