@@ -4,13 +4,15 @@ import io
 import itertools
 import json
 import random
+import re
+import time
 from contextlib import contextmanager
 
 import numpy
 from sagemaker import image_uris
 from sagemaker.amazon.common import Record, _write_recordio, read_records
 from sagemaker.estimator import Estimator
-from support import ROLE, put, refused, same, square
+from support import ROLE, channel, cluster, put, refused, same, square, start
 
 
 @contextmanager
@@ -43,6 +45,13 @@ def packed(*pairs):
     return file.getvalue()
 
 
+def logged(pattern):
+    while not (found := re.search(pattern, str(cluster("logs", "endless")))):
+        assert cluster("job", "endless")[-1]["state"] != "failed"
+        time.sleep(0.2)
+    return found[1]
+
+
 random.seed(1)
 rows = [{"in0": [a, 0], "in1": [b], "label": int(a == b)} for a in range(4) for b in range(4)] * 20
 files, sizes = {"train/a": rows, "test/a": rows}, {"enc0_vocab_size": 4, "enc_dim": 32}
@@ -68,6 +77,17 @@ with deployed("seq2seq", "validation:bleu", 0.99, files, **sizes) as send:
     same(numpy.sum(found[1]["matrix"], 1).round(3).tolist(), [1, 1])
     found = send(packed([[4, 7], []]), "application/x-recordio-protobuf")
     same(read_records(io.BytesIO(found))[0].features["target"].int32_tensor.values, [7, 4])
+
+data = [channel(it, f"seq2seq/{it}/") for it in ("train", "validation", "vocab")]
+settings = {"checkpoint_threshold": "0", "checkpoint_frequency_num_batches": "9"}
+settings |= {"rnn_num_hidden": "8"}
+start("endless", image="x/seq2seq:1", InputDataConfig=data, HyperParameters=settings)
+logged("(validation-perplexity)")
+cluster("stop", "endless")
+step = logged(r"stopped at step (\d+)")
+cluster("resume", "endless")
+same(logged(r"continuing from the checkpoint of step (\d+)"), step)
+cluster("stop", "endless")
 
 files, places = {}, [random.sample(range(40), 2) for _ in range(20)]
 for at, (left, top) in enumerate(places):

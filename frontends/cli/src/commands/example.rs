@@ -128,7 +128,7 @@ const EXAMPLES: &[Example] = &[
         "semantic-segmentation.toml",
         "nuclei",
         "find the nuclei of cells; needs uv",
-        "validation/0.png > mask.png"
+        "validation/0.png"
     ),
     Example {
         name: "pytorch",

@@ -325,7 +325,13 @@ async fn ask(global: &Global, args: &Predict, who: &str, request: RequestBuilder
     let container = answer.headers().get(gateway::CONTAINER_HEADER);
     let container = container.and_then(|name| name.to_str().ok());
     let who = container.map_or(who.to_owned(), |name| format!("container `{name}` of {who}"));
-    let text = successful(&who, answer).await?.text().await.map_err(unreachable)?;
+    let answer = successful(&who, answer).await?;
+    let kind = answer.headers().get("content-type");
+    if !global.json && kind.is_some_and(|it| it.as_bytes().starts_with(b"image/")) {
+        parts::print(&answer.bytes().await.map_err(unreachable)?);
+        return Ok(());
+    }
+    let text = answer.text().await.map_err(unreachable)?;
     match serde_json::from_str::<Response>(&text) {
         Ok(answer) if !global.json => print_answer(args, &answer),
         _ => output::line(text.trim_end()),

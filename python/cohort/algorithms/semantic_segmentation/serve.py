@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ class Served(Defaults):
         return Segmenter.load(folder)
 
     def accept(self, model: Any) -> str:
-        return PNG
+        return PNG if os.environ.get("COHORT_IMAGE") else JSON
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         image, most = pixels.of_request(body, content_type), CELLS_MAX // len(model.about["names"])
