@@ -29,7 +29,7 @@ struct Example {
 
 /// Embeds files of the folder `$from` in `examples/`, to be written below `$to`.
 macro_rules! files {
-    ($($from:literal => $to:literal: [$($file:literal),+]),+) => {
+    ($($from:literal => $to:literal: [$($file:expr),+]),+) => {
         &[$($((
             concat!($to, $file),
             include_bytes!(concat!("../../examples/", $from, "/", $file)),
@@ -39,18 +39,15 @@ macro_rules! files {
 
 /// The example of a built-in algorithm whose job has its name, and whose data `fetch.py` gets.
 macro_rules! algorithm {
-    ($name:literal, $file:literal, $data:literal, $description:literal) => {
-        algorithm!($name, $file, $data, $description, "sample.csv")
-    };
-    ($name:literal, $file:literal, $data:literal, $description:literal, $sample:literal) => {
+    ($name:literal, $data:literal, $sample:literal, $description:literal) => {
         Example {
             name: $name,
             description: $description,
-            files: files!("algorithms" => "": [$file, "fetch.py"]),
+            files: files!("algorithms" => "": [concat!($name, ".toml"), "fetch.py"]),
             next: &[
                 concat!("uv run fetch.py ", $data),
                 UP,
-                concat!("cluster submit ", $file, " --follow"),
+                concat!("cluster submit ", $name, ".toml --follow"),
                 concat!("cluster predict ", $name, " --input data/", $data, "/", $sample),
             ],
         }
@@ -112,24 +109,12 @@ const EXAMPLES: &[Example] = &[
         files: files!("fashion-mnist" => "": ["README.md", "job.toml"]),
         next: &["sudo apt-get install dataset-fashion-mnist", "cluster submit --local job.toml"],
     },
-    algorithm!("lda", "lda.toml", "review-words", "find topics in reviews; needs uv"),
-    algorithm!("ntm", "ntm.toml", "review-words", "find topics with a neural network; needs uv"),
-    algorithm!("ipinsights", "ipinsights.toml", "networks", "score IP addresses; needs uv and npm"),
-    algorithm!(
-        "object2vec",
-        "object2vec.toml",
-        "movie-pairs",
-        "rate films; needs uv",
-        "sample.jsonl"
-    ),
-    algorithm!("seq2seq", "seq2seq.toml", "sounds", "pronounce words; needs uv", "sample.jsonl"),
-    algorithm!(
-        "semantic-segmentation",
-        "semantic-segmentation.toml",
-        "nuclei",
-        "find the nuclei of cells; needs uv",
-        "validation/0.png"
-    ),
+    algorithm!("lda", "review-words", "sample.csv", "find topics in reviews; needs uv"),
+    algorithm!("ntm", "review-words", "sample.csv", "find topics with a neural network; needs uv"),
+    algorithm!("ipinsights", "networks", "sample.csv", "score IP addresses; needs uv and npm"),
+    algorithm!("object2vec", "movie-pairs", "sample.jsonl", "rate films; needs uv"),
+    algorithm!("seq2seq", "sounds", "sample.jsonl", "pronounce words; needs uv"),
+    algorithm!("semantic-segmentation", "nuclei", "validation/0.png", "find cells; needs uv"),
     Example {
         name: "pytorch",
         description: "your own script on two ranks, in three ways; needs PyTorch",
