@@ -121,7 +121,7 @@ def nuclei(data: Path, clock: pair.Clock) -> float:
     vary = v2.Compose([v2.RandomResize(64, 256), v2.RandomHorizontalFlip(), v2.RandomCrop(64)])
     model, loss = torch.nn.ModuleList([body, head]), torch.nn.CrossEntropyLoss()
     held = [(v2.functional.resize(image, [128, 128]), mask) for image, mask in load("validation")]
-    for _ in fit(model, 1e-3, 5, [*load("train")], 8, lambda it: loss(*predict(map(vary, it)))):
+    for _ in fit(model, 3e-3, 4, [*load("train")], 4, lambda it: loss(*predict(map(vary, it)))):
         logits, true = predict(held)
     masks = [(logits.argmax(1) == at, true == at) for at in (0, 1)]
     return float(sum((said & right).sum() / (said | right).sum() for said, right in masks) / 2)
