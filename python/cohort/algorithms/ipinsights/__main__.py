@@ -21,31 +21,18 @@ LOSS, AUC = "train:binary_classification_cross_entropy", "validation:discriminat
 SAMPLE = 20_000
 
 
-class LazyAdam(torch.optim.Optimizer):  # type: ignore[misc, unused-ignore]
-    """Adam that touches only the rows of a sparse gradient, so large tables cost no time."""
+def optimizer_of(network: Network, given: dict[str, Any]) -> Any:
+    """It touches only the vectors that a step has used, so large tables cost no time."""
 
-    def step(self, closure: Any = None) -> Any:
-        rate, decay = self.defaults["lr"], self.defaults["weight_decay"]
-        for parameter in self.param_groups[0]["params"]:
-            weights, gradient, state = parameter.data, parameter.grad, self.state[parameter]
-            if not state:
-                state |= {
-                    "at": 0,
-                    "moments": weights.new_zeros(len(weights), 2, *weights.shape[1:]),
-                }
-            state["at"] += 1
-            rows = torch.arange(len(weights), device=weights.device)
-            if gradient.is_sparse:
-                rows, gradient = gradient._indices()[0], gradient._values()
-            own, moments = weights.index_select(0, rows), state["moments"].index_select(0, rows)
-            gradient = gradient.add(own, alpha=decay)
-            mean, square = (
-                moments[:, 0].lerp_(gradient, 0.1),
-                moments[:, 1].lerp_(gradient**2, 0.001),
-            )
-            size = rate * math.sqrt(1 - 0.999 ** state["at"]) / (1 - 0.9 ** state["at"])
-            weights.index_copy_(0, rows, own.addcdiv_(mean, square.sqrt() + 1e-8, value=-size))
-            state["moments"].index_copy_(0, rows, moments)
+    def decay(*_: Any) -> None:
+        for it in network.parameters():
+            it.grad = it.grad.coalesce() if it.grad.is_sparse else it.grad.to_sparse(1)
+            own = it.data.index_select(0, it.grad.indices()[0])
+            it.grad.values().add_(own, alpha=given["weight_decay"])
+
+    optimizer = torch.optim.SparseAdam(network.parameters(), given["learning_rate"])
+    optimizer.register_step_pre_hook(decay)
+    return optimizer
 
 
 def used(layer: Any, rows: Any) -> tuple[Any, Any]:
@@ -98,8 +85,7 @@ def train(job: Job) -> None:
     network = Network(*shape).to(loop.device())
     if held is not None and (unknown := int((network.rows_of(held[:, 0]) == 0).sum())):
         job.say(f"channel validation: {counted(unknown, 'row')} with an entity that train lacks")
-    options = {"lr": given["learning_rate"], "weight_decay": given["weight_decay"]}
-    training = loop.Loop(job, network, LazyAdam(network.parameters(), options))
+    training = loop.Loop(job, network, optimizer_of(network, given))
     size = given["mini_batch_size"] or min(10_000, max(32, len(rows) // 50))
     state, owners, parts = training.state, network.rows_of(rows[:, 0]), network.parts_of(rows[:, 1])
 

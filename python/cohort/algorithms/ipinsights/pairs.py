@@ -15,7 +15,7 @@ from ...files import Refusal, shown
 
 # For the reader of tables. Among texts it can only guess at a header, but an address shows it.
 OPTIONS: dict[str, Any] = {"header": False, "rest": "text"}
-NAME = re.compile(r"[^\W\d][^.:]*")
+NAME = re.compile("ip|add?r|source|client", re.IGNORECASE)
 
 
 @functools.lru_cache(1 << 16)
@@ -35,9 +35,10 @@ def encode(rows: Iterable[Sequence[Any]], place: Callable[[int], str], is_table:
         try:
             number = int.from_bytes(socket.inet_pton(socket.AF_INET, address), "big")
         except (OSError, ValueError):
-            if is_table and at == 0 and NAME.fullmatch(address):
+            if is_table and at == 0 and NAME.search(address):
                 continue
-            expected = "expected an IPv4 address such as 192.0.2.1"
+            header = ", or a header such as user,address" * (is_table and at == 0)
+            expected = f"expected an IPv4 address such as 192.0.2.1{header}"
             raise Refusal(f"{place(at)}: the second cell is {shown(address)}, {expected}") from None
         if not entity:
             raise Refusal(f"{place(at)}: the first cell is empty, expected the name of an entity")
