@@ -39,7 +39,8 @@ def scikit_learn(data: Path, clock: pair.Clock) -> float:
     from sklearn.decomposition import LatentDirichletAllocation
 
     train, held = documents(data)
-    model = LatentDirichletAllocation(TOPICS, max_iter=EPOCHS, n_jobs=pair.THREADS, random_state=0)
+    # Its online method needs far fewer passes than the usual one.
+    model = LatentDirichletAllocation(TOPICS, learning_method="online", max_iter=4, random_state=0)
     gamma = model.fit(sparse.csr_matrix(train)).transform(held, normalize=False).astype(float)
     clock.stop()
     # Its own perplexity includes the prior of the topics. This is the bound of the documents alone.
@@ -64,9 +65,7 @@ def autoencoder(data: Path, clock: pair.Clock) -> float:
     def loss(counts: Any) -> Any:
         mean, spread = encoder(counts).chunk(2, dim=1)
         logs = decoder(mean + torch.randn_like(mean) * (spread / 2).exp()).log_softmax(1)
-        return ((mean**2 + spread.exp() - spread - 1).sum() / 2 - (counts * logs).sum()) / len(
-            counts
-        )
+        return ((mean**2 + spread.exp() - spread - 1).sum(1) / 2 - (counts * logs).sum(1)).mean()
 
     optimizer = torch.optim.Adam([*encoder.parameters(), *decoder.parameters()], 0.01)
     for _ in range(EPOCHS):
@@ -126,9 +125,7 @@ if __name__ == "__main__":
     ips = job("ipinsights", "networks", "validation", vector_dim=SIZE, mini_batch_size=BATCH)
     loss, area, ratio = "validation:total_loss", "validation:discriminator_auc", 0.91
     pair.main(
-        pair.Case(
-            "lda", lda, {"scikit-learn": scikit_learn}, "perplexity", False, ratio, perplexity
-        ),
+        pair.Case("lda", lda, {"sklearn": scikit_learn}, "perplexity", False, ratio, perplexity),
         pair.Case("ntm", ntm, {"PyTorch": autoencoder}, loss, False, ratio),
         pair.Case("ipinsights", ips, {"PyTorch": embeddings}, area, True, ratio),
     )

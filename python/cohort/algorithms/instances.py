@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from ..serving import formats
@@ -30,16 +30,15 @@ def rows(body: bytes, content_type: str) -> list[Any]:
     return rows
 
 
-def features(body: bytes, kind: str) -> list[dict[str, Any]]:
-    """For each instance of JSON or JSON Lines, its `values`, and any `keys` and `shape`."""
-    found = []
+def features(body: bytes, kind: str) -> Iterator[Tensor]:
+    """Those of each instance of JSON or JSON Lines."""
     for number, row in enumerate(rows(body, kind), 1):
         for key in ("data", "features"):
             row = row.get(key, row) if isinstance(row, dict) else row
-        found.append(row if isinstance(row, dict) else {"values": row})
-        if not isinstance(found[-1].get("values"), list):
+        own = row if isinstance(row, dict) else {"values": row}
+        if not isinstance(own.get("values"), list):
             raise Refused(400, f'instance {number} has no list, expected {{"features": [...]}}')
-    return found
+        yield Tensor(own["values"], own.get("keys", ()), own.get("shape", ()))
 
 
 def answer(fields: Mapping[str, Any], accept: str) -> Answer:

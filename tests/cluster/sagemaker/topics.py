@@ -1,38 +1,41 @@
 """LDA, NTM and IP Insights find what was planted, with the SDK's own estimators and formats."""
 
 import json
+import re
 
 import numpy
 from sagemaker import LDA, NTM, IPInsights
 from sagemaker.estimator import Estimator
-from support import ROLE, get, put, refused, same
+from support import ROLE, cluster, get, put, refused, same
 
 dice, machine = numpy.random.default_rng(0), (1, "ml.m5.large")
-# Even documents have the first five words, and odd ones the others.
-counts = dice.poisson(numpy.tile([[4] * 5 + [0] * 5, [0] * 5 + [4] * 5], (200, 1))).astype("f")
-lda, ntm = LDA(ROLE, machine[1], 2), NTM(ROLE, *machine, 2, epochs=10)
+# A document has any of three topics, with three words each. Twelve more words are in all.
+present = numpy.vstack([numpy.eye(3), dice.random((800, 3)) < 0.4]).repeat(3, axis=1)
+counts = dice.poisson(numpy.hstack([1 + 12 * present, numpy.full((803, 12), 2)])).astype("f")
 for estimator, field, metric in (
-    (lda, "topic_mixture", "pwll"),
-    (ntm, "topic_weights", "total_loss"),
+    (LDA(ROLE, machine[1], 3), "topic_mixture", "pwll"),
+    (NTM(ROLE, *machine, 3, epochs=10), "topic_weights", "total_loss"),
 ):
     estimator.fit([estimator.record_set(counts, channel=it) for it in ("train", "test")], 20)
-    metrics = estimator.latest_training_job.describe()["FinalMetricDataList"]
-    assert f"test:{metric}" in [it["MetricName"] for it in metrics], metrics
+    job = estimator.latest_training_job
+    assert f"test:{metric}" in [it["MetricName"] for it in job.describe()["FinalMetricDataList"]]
+    leading = re.findall(r"topic \d: (\d+) (\d+) (\d+)", str(cluster("logs", job.name)))
+    topics = ["".join(sorted(it)) for it in leading]
     predictor = estimator.deploy(*machine)
-    found = [it.label[field].float32_tensor.values for it in predictor.predict(counts[:6])]
-    assert numpy.argmax(found, 1).tolist() in ([0, 1] * 3, [1, 0] * 3), found
-    refused("has 9 counts, expected 10", predictor.predict, counts[:1, 1:])
-    refused("column 1 is -1", predictor.predict, counts[1:2] - 1)
+    found = [it.label[field].float32_tensor.values for it in predictor.predict(counts[:3])]
+    same([topics[at] for at in numpy.argmax(found, 1)], ["012", "345", "678"])
+    refused("has 20 counts, expected 21", predictor.predict, counts[:1, 1:])
+    refused("column 1 is -1", predictor.predict, -numpy.ones((1, 21)))
     predictor.delete_endpoint()
 
-put("logins", "".join(f"u{at % 8},10.{at % 8}.{at % 251}.7\n" for at in range(800)))
+put("logins", "who,ip\n" + "".join(f"u{at % 8},10.{at % 8}.{at % 251}.7\n" for at in range(800)))
 image = IPInsights(ROLE, *machine, 16, 8).training_image_uri()
 estimator = Estimator(image, ROLE, *machine, hyperparameters={"vector_dim": 8, "epochs": 5})
 estimator.fit(dict.fromkeys(("train", "validation"), "s3://mine/logins"))
 put("asked", "u1,10.1.3.9\nu2,10.1.3.9\nnew,10.1.3.9\n")
 transformer = estimator.transformer(*machine, output_path="s3://mine/scores")
 transformer.transform("s3://mine/asked", content_type="text/csv", split_type="Line")
-usual, unusual, new = (
-    it["dot_product"] for it in json.loads(get("scores/asked.out"))["predictions"]
-)
-same((usual > 0, unusual < 0, new), (True, True, 0))
+usual, unusual, new = json.loads(get("scores/asked.out"))["predictions"]
+same((usual["dot_product"] > 0 > unusual["dot_product"], new), (True, {"dot_product": 0}))
+predictor, as_csv = estimator.deploy(*machine), {"ContentType": "text/csv"}
+refused("row 1: the second cell is `none`", predictor.predict, "u1,none\nu2,10.1.3.9", as_csv)

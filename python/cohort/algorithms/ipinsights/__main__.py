@@ -62,11 +62,11 @@ def curves(network: Network, rows: Any) -> list[Any]:
     addresses = [true[:, 1], dice.integers(0, 1 << 32, len(true)), dice.permutation(true[:, 1])]
     right, *wrong = (network.scores(numpy.column_stack([true[:, 0], it])) for it in addresses)
     kinds = {"all": wrong, "random addresses": wrong[:1], "shuffled addresses": wrong[1:]}
-    scores = {name: numpy.concatenate([right, *it]) for name, it in kinds.items()}
-    drawn = {
-        name: results.roc(numpy.arange(len(it)) < len(true), it) for name, it in scores.items()
-    }
-    return [(name, *it) for name, it in drawn.items() if it]
+    found = []
+    for name, own in kinds.items():
+        scores = numpy.concatenate([right, *own])
+        found.append((name, *(results.roc(numpy.arange(len(scores)) < len(true), scores) or ())))
+    return found
 
 
 def train(job: Job) -> None:
@@ -109,10 +109,8 @@ def train(job: Job) -> None:
             state["is_over"] = state["epochs"] == given["epochs"]
 
     def draw(_: int) -> list[Any]:
-        name, own = (
-            ("train", rows[:: len(rows) // SAMPLE + 1]) if held is None else ("validation", held)
-        )
-        return [pictures.roc(name, curves(network, own))]
+        own = rows[:: len(rows) // SAMPLE + 1] if held is None else held
+        return [pictures.roc("train" if held is None else "validation", curves(network, own))]
 
     training.finish(lambda: loop.save(job.model, network, shape), draw)
 

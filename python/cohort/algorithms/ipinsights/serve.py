@@ -27,7 +27,7 @@ class Served(Defaults):
         if kind == CSV:
             rows = tables.read(body, content_type, **pairs.OPTIONS).cells
         elif kind in (JSON, JSON_LINES):
-            rows = [it["values"] for it in instances.features(body, kind)]
+            rows = [it.values for it in instances.features(body, kind)]
         else:
             raise Refused(415, f"content type {kind}: expected {CSV}, {JSON} or {JSON_LINES}")
         try:
@@ -36,9 +36,7 @@ class Served(Defaults):
             raise Refused(400, str(refusal)) from None
         data = torch.as_tensor(found, device=loop.device())
         if unknown := int((model.rows_of(data[:, 0]) == 0).sum()):
-            tables.notes.append(
-                f"{counted(unknown, 'row')} with an unknown entity: dot_product is 0"
-            )
+            tables.notes.append(f"{counted(unknown, 'row')} with an unknown entity, which gets 0")
         return data
 
     def predict(self, data: Any, model: Any) -> Any:

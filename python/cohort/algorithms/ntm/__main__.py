@@ -30,13 +30,6 @@ def layers_of(text: str, topics: int) -> list[int]:
     return list(map(int, cells))
 
 
-def optimizer_of(given: dict[str, Any], network: Network) -> Any:
-    kind, options = given["optimizer"], {"weight_decay": given["weight_decay"]}
-    options["lr"] = 1.0 if kind == "adadelta" else given["learning_rate"]
-    make = getattr(torch.optim, {"sgd": "SGD", "rmsprop": "RMSprop"}.get(kind, kind.title()))
-    return make(network.parameters(), **options, **({"fused": True} if kind == "adam" else {}))
-
-
 def train(job: Job) -> None:
     corpus, given = Corpus(job), job.settings
     counts, topics = corpus.counts["train"], given["num_topics"]
@@ -50,7 +43,8 @@ def train(job: Job) -> None:
     steps = math.ceil(drawn / given["mini_batch_size"])
     if given["batch_norm"] and drawn // steps < 2:
         raise Refusal("a batch has 1 document, but batch_norm needs 2; raise mini_batch_size")
-    training = loop.Loop(job, network.to(loop.device()), optimizer_of(given, network))
+    optimizer = loop.optimizer(job, given["optimizer"], network.to(loop.device()))
+    training = loop.Loop(job, network, optimizer)
     state = training.state
 
     def batches(dice: random.Random) -> Any:
@@ -82,10 +76,15 @@ def train(job: Job) -> None:
     def draw(at: int) -> list[Any]:
         if tested := measure("test"):
             job.report(at, tested)
-        return summary.describe(corpus, network.gains(), network.mixtures(summary.sample(counts)))
+        words = (network.loads() @ network.axes).T.cpu().numpy()
+        return summary.describe(corpus, words, network.mixtures(summary.sample(counts)))
 
-    corpus.save()
-    training.finish(lambda: loop.save(job.model, network, shape), draw)
+    def save() -> None:
+        network.find_topics()
+        corpus.save()
+        loop.save(job.model, network, shape)
+
+    training.finish(save, draw)
 
 
 loop.main(__package__, train)

@@ -12,7 +12,7 @@ from torch import nn
 from ..loop import device
 
 ACTIVATIONS = {"relu": nn.ReLU, "sigmoid": nn.Sigmoid, "tanh": nn.Tanh}
-CELLS = 1 << 22
+CELLS, TURNS = 1 << 22, 100
 
 
 def dense(counts: Any) -> Any:
@@ -34,6 +34,7 @@ class Network(nn.Module):  # type: ignore[misc, unused-ignore]
             layers += [nn.Linear(before, after), *norm, ACTIVATIONS[activation]()]
         self.encoder = nn.Sequential(*layers, nn.Linear(sizes[-1], 2 * topics))
         self.decoder = nn.Linear(topics, sizes[0])
+        self.register_buffer("axes", torch.eye(topics))
 
     def encode(self, counts: Any) -> Any:
         """The mean and the logarithm of the variance."""
@@ -50,9 +51,22 @@ class Network(nn.Module):  # type: ignore[misc, unused-ignore]
     def mixtures(self, counts: Any) -> Any:
         with torch.no_grad():
             means = torch.cat([self.encode(it)[0] for it in blocks(counts)])
-        return means.softmax(1).cpu().numpy()
+        return (means @ self.axes).softmax(1).cpu().numpy()
 
-    def gains(self) -> Any:
-        """How much more probable each topic makes each word."""
-        weight, bias = (it.detach().cpu() for it in self.decoder.parameters())
-        return ((bias + weight.T).softmax(1) - bias.softmax(0)).numpy()
+    def loads(self) -> Any:
+        """How far each axis moves each word, as compared to its usual scatter."""
+        weight, shares = self.decoder.weight.data, self.decoder.bias.data.softmax(0)
+        return (weight - shares @ weight) * shares.sqrt()[:, None]
+
+    def find_topics(self) -> None:
+        """Sets `axes`, with the strongest topic first.
+
+        The prior is the same in all directions, so training leaves each axis a blend of topics.
+        As in factor analysis, the axes are turned until each has few words (quartimax).
+        """
+        turned = loads = self.loads()
+        for _ in range(TURNS):
+            left, _, right = torch.linalg.svd(loads.T @ turned**3)
+            turned = loads @ left @ right
+        axes = left @ right * torch.where((turned**3).sum(0) < 0, -1, 1)
+        self.axes = axes[:, turned.norm(dim=0).argsort(descending=True)]

@@ -45,12 +45,10 @@ def checked(counts: Any, width: int, place: Place, first: int = 0) -> Any:
     return counts.astype("float32")
 
 
-def of_tensors(tensors: Iterable[Tensor | None], width: int | None, place: Place) -> Any:
+def of_tensors(tensors: Iterable[Tensor], width: int | None, place: Place) -> Any:
     values, keys = [], []
     for at, tensor in enumerate(tensors):
         try:
-            if tensor is None:
-                raise ValueError
             own, places = numpy.array(tensor.values, float), numpy.array(tensor.keys, float)
             is_sparse = places.size or (tensor.shape and not own.size)
             size = int(numpy.prod(tensor.shape)) if tensor.shape else width or 0
@@ -60,9 +58,8 @@ def of_tensors(tensors: Iterable[Tensor | None], width: int | None, place: Place
             size, places = own.size, numpy.flatnonzero(own)
             own = own.reshape(-1)[places]
         if size != (width := width or min(size, WORDS_MAX)) or not size:
-            raise Refusal(
-                f"{place(at)} has {size} counts, expected {width or 'some'} (feature_dim)"
-            )
+            expected = f"{width or 'some'} (feature_dim)"
+            raise Refusal(f"{place(at)} has {size} counts, expected {expected}")
         fits = ((places >= 0) & (places < width) & (places % 1 == 0)).all()
         if not fits or own.ndim != 1 or own.shape != places.shape:
             raise Refusal(f"{place(at)}: expected a key from 0 to {width - 1} for each value")
@@ -75,7 +72,7 @@ def of_tensors(tensors: Iterable[Tensor | None], width: int | None, place: Place
 
 
 def of_records(data: bytes, name: str, width: int | None) -> Any:
-    tensors = (record.features.get("values") for record in recordio.read(data, name))
+    tensors = (it.features.get("values", Tensor([])) for it in recordio.read(data, name))
     return of_tensors(tensors, width, lambda at: f"{name}, record {at + 1}")
 
 
@@ -166,28 +163,20 @@ class Topics(Defaults):
         self.width, self.words = described["width"], described["names"]
         self.reads_header = bool(self.words)
 
-    def prepare(self, model: Any, is_predicting: bool) -> None:
-        pass
-
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         kind, place = formats.media_type(content_type), lambda at: f"row {at + 1}"
         try:
             if kind == CSV:
                 cells = formats.read_numbers(body, content_type, self.words)
                 return checked(cells, self.width, place)
-            if kind in (JSON, JSON_LINES):
-                rows = instances.features(body, kind)
-                found = (
-                    Tensor(it["values"], it.get("keys", ()), it.get("shape", ())) for it in rows
-                )
-                return of_tensors(found, self.width, place)
             if kind == RECORDIO:
                 return of_records(bytes(body), "the request", self.width)
+            if kind in (JSON, JSON_LINES):
+                return of_tensors(instances.features(body, kind), self.width, place)
         except Refusal as refusal:
             raise Refused(400, str(refusal)) from None
-        raise Refused(
-            415, f"content type {kind}: expected {CSV}, {JSON}, {JSON_LINES} or {RECORDIO}"
-        )
+        expected = f"{CSV}, {JSON}, {JSON_LINES} or {RECORDIO}"
+        raise Refused(415, f"content type {kind}: expected {expected}")
 
     def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
         return instances.answer({self.field: prediction}, accept)
