@@ -6,12 +6,13 @@ import functools
 import hashlib
 import re
 import socket
+import unicodedata
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy
 
-from ...files import Refusal, shown
+from ...files import Refusal, counted, shown
 
 # For the reader of tables. Among texts it can only guess at a header, but an address shows it.
 OPTIONS: dict[str, Any] = {"header": False, "rest": "text"}
@@ -21,8 +22,8 @@ NAME = re.compile("ip|add?r|source|client", re.IGNORECASE)
 @functools.lru_cache(1 << 16)
 def key_of(entity: str) -> int:
     """The model keeps no names."""
-    digest = hashlib.blake2b(entity.encode(errors="replace"), digest_size=8).digest()
-    return int.from_bytes(digest, "big", signed=True)
+    name = unicodedata.normalize("NFC", entity).encode(errors="replace")
+    return int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big", signed=True)
 
 
 def encode(rows: Iterable[Sequence[Any]], place: Callable[[int], str], is_table: bool) -> Any:
@@ -30,7 +31,8 @@ def encode(rows: Iterable[Sequence[Any]], place: Callable[[int], str], is_table:
     found = []
     for at, row in enumerate(rows):
         if len(row) != 2:
-            raise Refusal(f"{place(at)} has {len(row)} cells, expected an entity and its address")
+            cells = counted(len(row), "cell")
+            raise Refusal(f"{place(at)} has {cells}, expected an entity and its address")
         entity, address = ("" if it is None else str(it).strip() for it in row)
         try:
             number = int.from_bytes(socket.inet_pton(socket.AF_INET, address), "big")
