@@ -11,7 +11,7 @@ use api::protocol::tenant::http_url;
 use api::protocol::tls::Certificates;
 use api::{Address, ExitClass, Secret};
 use client::{ClusterClient, CoordinatorView};
-use reqwest::{Client, ClientBuilder, RequestBuilder, StatusCode, Url};
+use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
@@ -132,11 +132,21 @@ pub fn post(access: &Access, url: &str) -> Result<RequestBuilder> {
 
 /// The same with these certificates and this token. An `http` URL must be on loopback.
 pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBuilder> {
+    request(Method::POST, tls, token, url)
+}
+
+/// The same with any method.
+pub fn request(
+    method: Method,
+    tls: &TlsSection,
+    token: &Secret,
+    url: &str,
+) -> Result<RequestBuilder> {
     if url.starts_with("http:") {
         let client = Client::builder().no_proxy().build();
         return Ok(client
             .map_err(|error| no_answer(url, &error))?
-            .post(url)
+            .request(method, url)
             .bearer_auth(token.reveal()));
     }
     let mut parsed = Url::parse(url).or_usage(url)?;
@@ -145,7 +155,7 @@ pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBui
     parsed.set_host(Some(CERTIFICATE_NAME)).or_usage(url)?;
     let client = member(tls)?.resolve_to_addrs(CERTIFICATE_NAME, &addresses).build();
     let client = client.map_err(|error| no_answer(url, &error))?;
-    Ok(client.post(parsed).bearer_auth(token.reveal()))
+    Ok(client.request(method, parsed).bearer_auth(token.reveal()))
 }
 
 /// Warns if other programs cannot use an `https` URL. They compare its host with the names in the certificate.
