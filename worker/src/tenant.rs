@@ -252,7 +252,7 @@ pub(crate) fn use_tunnel(
     secrets: &mut BTreeMap<String, String>,
 ) {
     let is_analysis = spec.module().is_some_and(|it| it.starts_with("monitor."));
-    if (spec.request.is_some() || (is_analysis && has_keys_of_cluster(secrets, shared)))
+    if (is_of_api(spec) || (is_analysis && has_keys_of_cluster(secrets, shared)))
         && let (Some(url), Some(tunnel)) = (secrets.get_mut(ENDPOINT), &shared.access.tunnel)
     {
         url.clone_from(&tunnel.url);
@@ -261,7 +261,12 @@ pub(crate) fn use_tunnel(
 
 /// Whether the credentials of the task take the place of this secret of a command, while roles are on.
 pub(crate) fn is_replaced(spec: &CommandSpec, name: &str) -> bool {
-    spec.request.is_some() && FORMER_SECRETS.contains(&name)
+    is_of_api(spec) && FORMER_SECRETS.contains(&name)
+}
+
+/// Whether SageMaker's API has chosen its variables for AWS: it is a job, or the call of a function.
+fn is_of_api(spec: &CommandSpec) -> bool {
+    spec.request.is_some() || spec.module() == Some("function.run")
 }
 
 fn is_inherited(name: &str) -> bool {

@@ -14,9 +14,7 @@ FIRST, SECOND = ({"InferenceComponentName": name} for name in ("First", "second"
 
 
 def data(value):
-    code = (
-        f"def model_fn(folder): return {value}\ndef predict_fn(data, model): return model * data\n"
-    )
+    code = f"def model_fn(folder): return {value}\ndef predict_fn(data, model): return int(model * data)\n"
     s3.put_object(
         Bucket="images", Key=value, Body=pack({"code/inference.py": code.encode()}, "w:gz")
     )
