@@ -18,7 +18,7 @@ FROM ${BASE}:latest AS first
 ARG WORD=one
 ENV SAID=$WORD
 COPY . /context
-RUN cd /context && echo $SAID $(cat text /version) $(stat -c %a text) $(readlink link) $(find . -type f | sort) >/made
+RUN cd /context && echo $SAID $(cat text) $(cat /version) $(stat -c %a text) $(readlink link) $(find . -type f | sort) >/made
 FROM 000000000000.dkr.ecr.us-east-1.amazonaws.com/base
 COPY --from=first /made /made
 COPY program /bin/
