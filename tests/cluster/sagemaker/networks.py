@@ -10,9 +10,10 @@ from contextlib import contextmanager
 
 import numpy
 from sagemaker import image_uris
-from sagemaker.amazon.common import Record, _write_recordio, read_records
+from sagemaker.amazon.record_pb2 import Record
 from sagemaker.estimator import Estimator
-from support import ROLE, channel, cluster, put, refused, same, square, start
+from sagemaker.serializer_utils import _write_recordio, read_records
+from support import ROLE, channel, cluster, end, put, refused, same, square, start
 
 
 @contextmanager
@@ -84,6 +85,7 @@ settings |= {"rnn_num_hidden": "8"}
 start("endless", image="x/seq2seq:1", InputDataConfig=data, HyperParameters=settings)
 logged("(validation-perplexity)")
 cluster("stop", "endless")
+same(end("endless")["TrainingJobStatus"], "Stopped")
 step = logged(r"stopped at step (\d+)")
 cluster("resume", "endless")
 same(logged(r"continuing from the checkpoint of step (\d+)"), step)
