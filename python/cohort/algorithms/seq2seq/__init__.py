@@ -1,1 +1,5 @@
 """Sequence-to-Sequence: a recurrent encoder and decoder, with attention."""
+
+from .. import wait_passively
+
+wait_passively()
