@@ -88,6 +88,7 @@ def check(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -> bool
         return json.loads(printed.splitlines()[-1])
 
     task, model, deployed = entry["task"], entry["model"], f"catalogue://{entry['id']}"
+    name = "at-" + entry["id"].lower()[-50:].strip("-")
     if not entry["deploy"]:
         deployed, model = entry["id"].lower(), str(folder / entry["id"])
         (folder / "data.csv").write_text(ROWS)
@@ -101,10 +102,10 @@ def check(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -> bool
         sent = Path(body).read_bytes()
     elif kind != "application/x-text":
         body = json.loads(body)
-    url = ask("deploy", deployed, "--name", "entry")["url"]
+    url = ask("deploy", deployed, "--name", name)["url"]
     request = urllib.request.Request(url, sent, {"Content-Type": kind})
     found = json.load(urllib.request.urlopen(request))
-    ask("delete", "endpoint", "entry")
+    ask("stop", name)
     with torch.no_grad():
         expected = alone(task, model, body)
     if not (is_same := agrees(found, expected)):
@@ -133,7 +134,11 @@ def main() -> None:
                     except OSError as error:
                         print(f"skipped {name}: {type(error).__name__}", flush=True)
                         continue
-                    verdicts.append(check(entries[name], args, Path(folder)))
+                    verdicts.append(False)
+                    try:
+                        verdicts[-1] = check(entries[name], args, Path(folder))
+                    except (OSError, subprocess.CalledProcessError) as error:
+                        print(f"FAILS   {name}: {error}", flush=True)
             finally:
                 up.terminate()
     print(f"{sum(verdicts)} of {len(verdicts)} entries answer as their library does")

@@ -260,7 +260,7 @@ fn with_catalogue(folder: &Path) -> (Hub, Running, PathBuf) {
         ("text-generation", "text-generaton", "did you mean `text-generation`"),
         ("org/Tiny", "../Tiny", "expected ORG/NAME"),
         ("our-llm-closed", "our-llm-tiny", "an earlier entry has this id"),
-        ("licence", "license", "entries.toml:2"),
+        ("licence", "license", "entries.toml` line `2`: unknown key"),
     ] {
         std::fs::write(&entries, CATALOGUE.replacen(right, wrong, 1)).expect("written");
         let refused = run(&mut command(&dir, &words[1..])).expect_code(2).stderr;

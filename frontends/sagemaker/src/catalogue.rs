@@ -211,8 +211,7 @@ impl Catalogue {
     pub fn entry(&self, id: &str) -> Result<&Entry, String> {
         self.0.iter().find(|it| it.id.eq_ignore_ascii_case(id)).ok_or_else(|| {
             let ids = Vec::from_iter(self.0.iter().map(|it| it.id.as_str()));
-            let near = self.search(id, None).next().map(|it| it.id.as_str());
-            let near = near.or_else(|| nearest(id, &ids));
+            let near = nearest(id, &ids).or_else(|| ids.iter().copied().find(|it| it.contains(id)));
             let advice = near.map(|it| format!("did you mean `{it}`? ")).unwrap_or_default();
             let id = id.escape_debug().to_string();
             format!("the catalogue has no entry `{id:.100}`: {advice}`cluster catalogue` lists all")
