@@ -147,13 +147,19 @@ fn a_build_has_the_user_and_the_cache_of_its_project() {
         does(&dir, line);
     }
     let steps = "RUN cat /proc/self/uid_map >/users && chown 5:5 /users && cat /proc/sys/kernel/random/uuid >>/users\n";
-    write(folder, &[("base/Dockerfile", &format!("{BASE}{steps}"))]);
+    write(folder, &[("own/Dockerfile", &format!("FROM base\n{steps}"))]);
     let [a, b] = ["a", "b"].map(|project| {
-        in_folder(folder, &format!("--project {project} build base -t own")).expect_code(0);
+        for name in ["base", "own"] {
+            in_folder(folder, &format!("--project {project} build {name} -t {name}"))
+                .expect_code(0);
+        }
         let line = ["--project", project, "run", "--image", "own", "cat", "/users"];
         let told = run(command(&dir, &line).current_dir(folder.join("base"))).expect_code(0).stdout;
         Vec::from_iter(told.split_whitespace().map(str::to_owned))
     });
+    write(folder, &[("own/Dockerfile", "FROM own--in-a\n")]);
+    let refused = in_folder(folder, "--project b build own -t own").expect_code(7).stderr;
+    assert!(refused.contains("needs the role viewer in project `a`"), "{refused}");
     // Root is one user of the host, and that is not root.
     assert!(a[1] != "0" && a[2] == "1" && a[1] != b[1] && a[3] != b[3], "{a:?} {b:?}");
 }

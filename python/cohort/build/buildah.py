@@ -19,7 +19,7 @@ from .registry import Place, Registry, host_of
 CACHE_SECONDS = 14 * 24 * 3600
 # The cache is also emptied if less than this part of the disk is free.
 FREE_MIN = 0.05
-NOISE = re.compile(r"[0-9a-f]{64}|subprocess exited with status \d+|time=.*UNHANDLED LOGLEVEL.*")
+NOISE = re.compile(r"[0-9a-f]{64}|subprocess exited with status \d+|time=.*(UNHANDLED|retrying).*")
 Reword = Callable[[str], str]
 
 
@@ -35,8 +35,11 @@ class Buildah:
         (scratch / "auth.json").write_text(json.dumps(logins))
         self.at_cluster = ["-q", "--tls-verify=false", f"--authfile={scratch}/auth.json"]
         os.environ["TMPDIR"] = str(scratch)
-        self.has_one_user = Path("/proc/self/uid_map").read_text().split()[2:] == ["1"]
+        _, user, *count = Path("/proc/self/uid_map").read_text().split()
+        self.has_one_user = count == ["1"]
         if self.has_one_user:
+            # As after `buildah unshare`. Otherwise it would use the folders of the host's root.
+            os.environ.update(_CONTAINERS_USERNS_CONFIGURED="done", _CONTAINERS_ROOTLESS_UID=user)
             os.environ.setdefault("XDG_RUNTIME_DIR", str(scratch))
         cache = hold(Path(os.environ["COHORT_BUILD_CACHE"]))
         # Overlays are much faster than copies, but not every file system can hold them.
@@ -77,7 +80,10 @@ class Buildah:
         # The worker has asked `api/src/outside.rs`.
         if os.environ.get("COHORT_OFFLINE") == "1" and (not host or ".amazonaws." in host):
             raise BuildError(f"{start}the cluster keeps no such image, and is offline{remedy}")
-        words = ["pull", f"--policy={policy}", f"docker://{name if host else 'docker.io/' + name}"]
+        # As for Docker, a registry on this machine needs no TLS.
+        verify = not re.fullmatch(r"(localhost|127\.0\.0\.1)(:\d+)?", host or "")
+        words = ["pull", f"--policy={policy}", "--retry=1", f"--tls-verify={verify}"]
+        words.append(f"docker://{name if host else 'docker.io/' + name}")
         # The end of buildah's chain of errors is the cause.
         return self.run(words, lambda error: start + ": ".join(error.split(": ")[-2:]) + remedy)
 
