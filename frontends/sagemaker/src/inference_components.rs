@@ -3,7 +3,8 @@
 
 use std::num::NonZeroU32;
 
-use api::protocol::command::{Command, Expected};
+use api::ids::ModelId;
+use api::protocol::command::Command;
 use api::records::KIND_ENDPOINT;
 use api::resources::{Instance, InstanceSize};
 use api::units::ByteSize;
@@ -20,7 +21,7 @@ use crate::context::{Api, Call, Caller};
 use crate::endpoints::{self, CHANGE_SECONDS_MAX, ENDPOINT, PING_LIMIT, rollout, status, title};
 use crate::error::{ApiError, Result};
 use crate::resources::{INVALID, Resource, without_tags};
-use crate::values::{self, id_of, name_of, seconds, text};
+use crate::values::{self, id_of, seconds, text};
 use crate::{jobs, models};
 
 /// The operations that [`answer`] knows.
@@ -53,15 +54,10 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let name = COMPONENT.name(request);
     values::refuse(&[("Specifications", request["Specifications"].is_array())])?;
     match operation {
-        "CreateInferenceComponent" => create(call).await,
         "DescribeInferenceComponent" => describe(api, caller, name).await,
         "DeleteInferenceComponent" => {
             endpoints::delete(api, &COMPONENT.find(api, caller, name).await?.id).await?;
-            // Only one that was given a `Container` has this model.
-            match models::delete(api, caller, &own_model(name)?).await {
-                Err(error) if error.is_temporary() => Err(error),
-                _ => Ok(json!({})),
-            }
+            Ok(json!({}))
         }
         "ListInferenceComponents" => {
             let is_meant = |one: &Map<String, Value>| {
@@ -77,7 +73,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
             };
             values::list_pages(api, request, &COMPONENT.listing(), summaries).await
         }
-        _ => update(call).await,
+        _ => change(call).await,
     }
 }
 
@@ -97,9 +93,52 @@ pub(crate) fn invoked(pass: &Pass, host: &str, headers: &HeaderMap) -> Result<Op
     found.map(Some).ok_or_else(|| crate::runtime::invalid(text()))
 }
 
-/// The name of the model that stands for the `Container` of a component.
-fn own_model(component: &str) -> Result<String> {
-    Ok(id_of(&format!("{component}--container"))?.to_string())
+/// Creates or updates a component.
+async fn change(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
+    let (is_new, name) = (operation.starts_with("Create"), COMPONENT.name(request));
+    let found = match is_new {
+        true => ENDPOINT.find(api, caller, text(request, "EndpointName")).await?,
+        false => COMPONENT.find(api, caller, name).await?,
+    };
+    let api = &Api { client: api.client.in_project(found.project()), ..api.clone() };
+    let (call, given) = (Call { api, ..call }, &request[SPECIFICATION]);
+    if !given["BaseInferenceComponentName"].is_null() {
+        return Err(ApiError::validation(
+            "an adapter cannot be a component here: add it to the model with `cluster adapt`, and name it in each request as `adapter_id`",
+        ));
+    }
+    let (own, container) = (id_of(&format!("{name}--container"))?, &given["Container"]);
+    let model = match (given["ModelName"].as_str(), container.is_object()) {
+        (None, true) => {
+            let container = values::present(json!({
+                "Image": container["Image"], "ModelDataUrl": container["ArtifactUrl"], "Environment": container["Environment"],
+            }));
+            let request = json!({ "ModelName": own.as_str(), "PrimaryContainer": container });
+            let apply = models::model(api, caller, &request).await?;
+            api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await?;
+            Some(own.as_str())
+        }
+        (model, false) if model.is_some() || !is_new => model,
+        _ => {
+            let text = "a Specification needs either a ModelName or a Container";
+            return Err(ApiError::validation(text));
+        }
+    };
+    let changed = async {
+        let Some(model) = model else { return update(call, &found, None).await };
+        let model = models::version(api, caller, model).await?;
+        match is_new {
+            true => create(call, &found, model).await,
+            false => update(call, &found, Some(model)).await,
+        }
+    };
+    let changed = changed.await;
+    // Its files stay for as long as they are served.
+    if container.is_object() {
+        models::delete(api, caller, own.as_str()).await?;
+    }
+    changed
 }
 
 fn pool<'a>(host: &'a EndpointRecord, variant: &str) -> Result<&'a Pool> {
@@ -152,38 +191,12 @@ fn instance(pool: &Pool, needs: &Value) -> Result<Option<Instance>> {
     Ok(Some(Instance { name, size: InstanceSize { cpus, memory, gpus, accelerator: None } }))
 }
 
-/// The variant that serves a specification.
-async fn variant(call: Call<'_>, pool: &Pool, specification: &Value) -> Result<VariantSpec> {
-    let Call { api, caller, request, .. } = call;
-    if !specification["BaseInferenceComponentName"].is_null() {
-        return Err(ApiError::validation(
-            "an adapter cannot be a component here: add it to the model with `cluster adapt`, and name it in each request as `adapter_id`",
-        ));
-    }
-    let instance = instance(pool, &specification["ComputeResourceRequirements"])?;
-    let model = match (specification["ModelName"].as_str(), &specification["Container"]) {
-        (Some(name), Value::Null) => name.to_owned(),
-        (None, given @ Value::Object(_)) => {
-            let name = own_model(COMPONENT.name(request))?;
-            let container = values::present(json!({
-                "Image": given["Image"], "ModelDataUrl": given["ArtifactUrl"], "Environment": given["Environment"],
-            }));
-            let request = json!({ "ModelName": name, "PrimaryContainer": container });
-            let mut apply = models::model(api, caller, &request).await?;
-            apply.expected = Expected::Any;
-            api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await?;
-            name
-        }
-        _ => {
-            return Err(ApiError::validation(
-                "a Specification needs either a ModelName or a Container",
-            ));
-        }
-    };
-    let ping_seconds =
+/// Gives a variant what a specification asks for besides the model.
+fn configure(variant: &mut VariantSpec, pool: &Pool, specification: &Value) -> Result<()> {
+    variant.instance = instance(pool, &specification["ComputeResourceRequirements"])?;
+    variant.ping_seconds =
         specification["StartupParameters"][PING_LIMIT.0].as_u64().or(pool.ping_seconds);
-    let model = models::version(api, caller, &model).await?;
-    Ok(VariantSpec { instance, ping_seconds, ..VariantSpec::new(&pool.name, model) })
+    Ok(())
 }
 
 /// The time for a change. One copy starts after another.
@@ -192,18 +205,12 @@ fn limit_seconds(variant: &VariantSpec) -> Option<u64> {
     Some(each.saturating_mul(variant.replicas.into()).saturating_add(CHANGE_SECONDS_MAX))
 }
 
-async fn create(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, request, .. } = call;
-    let host = ENDPOINT.find(api, caller, text(request, "EndpointName")).await?;
-    let api = &Api { client: api.client.in_project(host.project()), ..api.clone() };
-    let (call, pool) = (Call { api, ..call }, pool(&host, text(request, "VariantName"))?);
+async fn create(call: Call<'_>, host: &EndpointRecord, model: ModelId) -> Result<Value> {
+    let request = call.request;
+    let pool = pool(host, text(request, "VariantName"))?;
     let replicas = copies(&request["RuntimeConfig"])?.unwrap_or(1);
-    // Otherwise its `Container` would become a model although the request is refused.
-    let name = name_of(COMPONENT.name(request))?;
-    if api.probing().client.record::<Endpoint>(name.as_str()).await.is_ok() {
-        return Err(COMPONENT.taken(caller, COMPONENT.name(request)));
-    }
-    let variant = VariantSpec { replicas, ..variant(call, pool, &request[SPECIFICATION]).await? };
+    let mut variant = VariantSpec { replicas, ..VariantSpec::new(&pool.name, model) };
+    configure(&mut variant, pool, &request[SPECIFICATION])?;
     let limit_seconds = limit_seconds(&variant);
     let spec = EndpointSpec {
         title: Some(COMPONENT.name(request).to_owned()),
@@ -232,24 +239,16 @@ fn specification(component: &EndpointRecord) -> Value {
 }
 
 /// Answers both operations that change a component. What a request leaves out stays as it is.
-async fn update(call: Call<'_>) -> Result<Value> {
+async fn update(call: Call<'_>, found: &EndpointRecord, model: Option<ModelId>) -> Result<Value> {
     let Call { api, caller, request, .. } = call;
-    let found = COMPONENT.find(api, caller, COMPONENT.name(request)).await?;
-    let api = &Api { client: api.client.in_project(found.project()), ..api.clone() };
-    endpoints::check_settled(&found)?;
     let count = copies(&request["RuntimeConfig"])?.or(copies(&request["DesiredRuntimeConfig"])?);
-    let (former, strategy) = (specification(&found), rollout::strategy(request)?);
-    let (mut wanted, mut new) = (values::present(former.clone()), None);
-    if let Some(given) = request[SPECIFICATION].as_object() {
-        let sources = ["ModelName", "Container"];
-        if sources.iter().any(|it| given.contains_key(*it)) {
-            wanted.retain(|member, _| !sources.contains(&member.as_str()));
-        }
-        wanted.extend(given.clone());
-        let host = api.client.record::<Endpoint>(found.spec.host().unwrap_or_default()).await?;
-        let pool = pool(&host, variant_name(&found))?;
-        new = Some(variant(Call { api, ..call }, pool, &json!(wanted)).await?);
-    }
+    let (former, strategy) = (specification(found), rollout::strategy(request)?);
+    let mut wanted = values::present(former.clone());
+    wanted.retain(|member, _| model.is_none() || (member != "ModelName" && member != "Container"));
+    wanted.extend(values::present(request[SPECIFICATION].clone()));
+    let wanted = Value::from(wanted);
+    let host = api.client.record::<Endpoint>(found.spec.host().unwrap_or_default()).await?;
+    let pool = pool(&host, variant_name(found))?;
     let edit = |component: &mut EndpointRecord| {
         endpoints::check_settled(component)?;
         let EndpointRecord { spec, status, .. } = component;
@@ -266,16 +265,14 @@ async fn update(call: Call<'_>) -> Result<Value> {
         }
         let next = spec.next_deployment(status);
         if let Some(own) = next.variants.first_mut() {
-            if let Some(new) = new.clone() {
-                (own.model, own.instance, own.ping_seconds) =
-                    (new.model, new.instance, new.ping_seconds);
-            }
+            own.model = model.clone().unwrap_or_else(|| own.model.clone());
+            configure(own, pool, &wanted)?;
             own.replicas = count.unwrap_or(own.replicas).max(1);
             next.limit_seconds = limit_seconds(own);
         }
         next.strategy.clone_from(&strategy);
         if let Some(Value::Object(kept)) = spec.component.as_mut().map(|it| &mut it.request) {
-            kept.extend([(SPECIFICATION.into(), json!(wanted)), (FORMER.into(), former.clone())]);
+            kept.extend([(SPECIFICATION.into(), wanted.clone()), (FORMER.into(), former.clone())]);
         }
         Ok(())
     };

@@ -68,10 +68,6 @@ impl<K: Kind> Resource<K> {
         self.error(self.missing, caller, name)
     }
 
-    pub(crate) fn taken(&self, caller: &Caller, name: &str) -> ApiError {
-        self.error(self.taken.unwrap_or((IN_USE, "{name} already exists")), caller, name)
-    }
-
     /// The name in a request.
     pub(crate) fn name<'a>(&self, request: &'a Value) -> &'a str {
         text(request, &format!("{}Name", self.noun))

@@ -1,6 +1,6 @@
 """Inference components with the SDK, while roles are on. Arguments: the program, and the cluster's folder."""
 
-from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 
 from sagemaker import Model, Predictor, Session
 from sagemaker.compute_resource_requirements import ResourceRequirements
@@ -79,8 +79,8 @@ words = ["--project", "vision", "deploy", "thrice", "--name", "shared"]
 cluster(*words, fails_with="is for inference components")
 
 # The first one answers each request while the second is changed and deleted.
-is_over = []
-asking = ThreadPoolExecutor().submit(until, lambda: same(ask(FIRST), b"6") or is_over)
+is_over, pool = [], ThreadPool(1)
+asking = pool.apply_async(until, [lambda: same(ask(FIRST), b"6") or is_over])
 # A model that cannot be loaded leaves the former one, also in the description.
 for value in ("7", "unknown"):
     container = {"Image": SKLEARN, "ArtifactUrl": data(value)}
@@ -89,11 +89,13 @@ for value in ("7", "unknown"):
     same(ask(SECOND), b"14")
     same(found["Specification"]["Container"]["ArtifactUrl"], "s3://images/7")
 assert "unknown" in found["FailureReason"], found
+own.update_inference_component_runtime_config(**SECOND, DesiredRuntimeConfig={"CopyCount": 1})
+same(settled(SECOND)["Specification"], found["Specification"])
 own.delete_inference_component(**SECOND)
 refused("Could not find inference component", own.describe_inference_component, **SECOND)
 same([it["ModelName"] for it in own.list_models()["Models"]], ["thrice"])
 is_over.append(True)
-asking.result()
+asking.get()
 
 own.update_inference_component_runtime_config(**FIRST, DesiredRuntimeConfig={"CopyCount": 2})
 settled(FIRST, 2)
