@@ -1,5 +1,7 @@
 //! The images of one project, for the registry's routes and for ECR's operations.
 
+use std::time::{Duration, Instant};
+
 use api::caller::{Caller, Role};
 use api::protocol::command::Expected;
 use api::records::DEFAULT_PROJECT;
@@ -16,6 +18,8 @@ use store::{Store, keys};
 use crate::blobs::{Blobs, Reached, digest_of};
 use crate::error::{Error, Result};
 use crate::sweep;
+
+const START_WAIT: Duration = Duration::from_secs(5);
 
 /// The images of a project in which the caller has a role.
 pub struct Images {
@@ -68,6 +72,11 @@ impl Images {
     ) -> Result<Self> {
         let project = project.unwrap_or(pass.rights().project()).to_owned();
         pass.allow(Action::In(role, &project)).await?;
+        // A new cluster's port is open before it has records.
+        let began = Instant::now();
+        while Base::of(&pass.records()).is_none() && began.elapsed() < START_WAIT {
+            tokio::time::sleep(START_WAIT / 100).await;
+        }
         let records = pass.records();
         let lags = || Error::unavailable("this coordinator is catching up");
         // A later project of the same name gets another folder.

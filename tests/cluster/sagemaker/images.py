@@ -88,7 +88,9 @@ outside = ["run", f"--env=REGISTRY_AUTH_FILE={FOLDER}/auth.json", "--image"]
 prints("outside", *outside, f"{OUTSIDE}/a")
 cluster(*outside, f"{OUTSIDE}/a:typo", fails_with="404 Not Found; check the name and the tag")
 Outside.blobs[digest(PACKED)] = b"other"
-cluster(*outside, f"{OUTSIDE}/a:damaged", fails_with=f"expected {digest(PACKED)}: they are damaged")
+cluster(
+    *outside, f"{OUTSIDE}/a:damaged", fails_with=f"expected {digest(PACKED)}: the image is damaged"
+)
 
 uri = ecr.create_repository(repositoryName="team/a_b")["repository"]["repositoryUri"]
 refused("RepositoryAlreadyExists", ecr.create_repository, repositoryName="team/a_b")
@@ -96,7 +98,9 @@ send(400, "POST", f"/v2/a/blobs/uploads/?digest={digest(b'a')}", b"b", "it is da
 send(400, "PUT", "/v2/a/manifests/1", image("none")[2], "lacks the blob")
 push("team/a_b", "latest", "first")
 prints("first", "run", "--name", "first", "--image", uri)
-(FOLDER / "steps.toml").write_text("name = 'steps'\n[steps.a]\nimage = 'team/a_b'")
+(FOLDER / "steps.toml").write_text(
+    "name = 'steps'\n[steps.a.run]\nimage = 'team/a_b'\ncommand = 'a'"
+)
 os.chdir(FOLDER)
 for word, state in [("first", "succeeded"), ("first", "cached"), ("second", "succeeded")]:
     push("team/a_b", "latest", word)

@@ -188,7 +188,10 @@ impl Registry {
     }
 
     fn damaged(&self, found: &str) -> io::Error {
-        let text = format!("{} has sent data with {found}: they are damaged there", self.host);
+        let text = format!(
+            "{} has sent data with {found}: the image is damaged there, so have it replaced",
+            self.host
+        );
         io::Error::new(ErrorKind::InvalidData, text)
     }
 
