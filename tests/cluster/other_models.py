@@ -57,7 +57,7 @@ asked["messages"], stop = [{"role": "user", "content": "a b"}], expected[5:8]
 for more, text in [({}, expected), ({"stop": stop}, expected.split(stop)[0])]:
     parts = client.chat.completions.create(stream=True, **asked, **more)
     assert "".join(it.choices[0].delta.content or "" for it in parts) == text
-assert json.loads(curl(url, asked | {"model": None}))["text"] == expected
+assert json.loads(curl(url, {it: asked[it] for it in asked if it != "model"}))["text"] == expected
 for key, value, message in [
     ("response_format", {"type": "json_object"}, "a schema"),
     ("num_beams", 2, "`num_beams` is not supported"),
