@@ -71,12 +71,13 @@ config = transformers.T5Config(**SIZES, decoder_start_token_id=0, initializer_fa
 t5, aws = transformers.T5ForConditionalGeneration(config), json.loads(cluster("--json", "env"))
 archive = shutil.make_archive(folder := save("t5", t5, {}), "gztar", folder)
 api, key = aws["AWS_ENDPOINT_URL"], "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**aws)
+more = ["-fu", key, "-Hx-amz-content-sha256: UNSIGNED-PAYLOAD", "--aws-sigv4"]
 for path, body in [("models", ""), ("models/t5.tar.gz", f"@{archive}")]:
-    curl(f"{api}/{path}", body, "-fXPUT", "-u", key, "--aws-sigv4", "aws:amz:us-east-1:s3")
+    curl(f"{api}/{path}", body, *more, "aws:amz:us-east-1:s3", "-XPUT")
 image = "763104351884.dkr.ecr.us-east-1.amazonaws.com/huggingface-pytorch-tgi-inference:2"
 container = {"Image": image, "ModelDataUrl": "s3://models/t5.tar.gz"}
-more = ["-fu", key, "--aws-sigv4", "aws:amz:us-east-1:sagemaker"]
-more += ["-Hx-amz-target: SageMaker.CreateModel", "-Hcontent-type: application/x-amz-json-1.1"]
+more += ["aws:amz:us-east-1:sagemaker", "-Hx-amz-target: SageMaker.CreateModel"]
+more += ["-Hcontent-type: application/x-amz-json-1.1"]
 curl(api, {"ModelName": "tgi", "PrimaryContainer": container}, *more)
 url, _ = deploy("tgi")
 tokens = t5.generate(torch.tensor([[2, 5, 6, 3]]), max_new_tokens=6, no_repeat_ngram_size=1)[0]
