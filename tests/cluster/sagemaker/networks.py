@@ -55,8 +55,7 @@ def logged(pattern):
 
 random.seed(1)
 rows = [{"in0": [a, 0], "in1": [b], "label": int(a == b)} for a in range(4) for b in range(4)] * 20
-files = {"train/a": rows, "test/a": rows}
-sizes = {"enc0_vocab_size": 4, "enc_dim": 32, "mlp_dim": 32, "learning_rate": 0.005, "epochs": 12}
+files, sizes = {"train/a": rows, "test/a": rows}, {"enc0_vocab_size": 4, "enc_dim": 32}
 with deployed("object2vec", "test:accuracy", 0.99, files, **sizes) as send:
     found = ask(send, {"in0": [2, 0], "in1": [2]}, {"in0": [2, 0], "in1": [3]})
     same([it["scores"][1] > 0.5 for it in found], [True, False])
