@@ -26,8 +26,8 @@ const BLOB_BYTES_MAX: u64 = 50 << 30;
 const CHUNKS_MAX: usize = 10_000;
 /// A client that sends nothing for so long loses its request.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// Each write has up to 100 MiB in memory. Further ones wait.
-static WRITES: Semaphore = Semaphore::const_new(8);
+/// Each write has several parts of 16 MiB in memory. Further ones wait.
+static WRITES: Semaphore = Semaphore::const_new(4);
 
 /// Faults of the client are [`StoreError::Address`].
 type Content = BoxStream<'static, Result<Bytes, StoreError>>;
