@@ -71,9 +71,10 @@ config = transformers.T5Config(**SIZES, decoder_start_token_id=0, initializer_fa
 t5, aws = transformers.T5ForConditionalGeneration(config), json.loads(cluster("--json", "env"))
 archive = shutil.make_archive(folder := save("t5", t5, {}), "gztar", folder)
 api, key = aws["AWS_ENDPOINT_URL"], "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**aws)
-more = ["-fu", key, "-Hx-amz-content-sha256: UNSIGNED-PAYLOAD", "--aws-sigv4"]
+more = ["-fu", key, "--aws-sigv4"]
+upload = ["aws:amz:us-east-1:s3", "-XPUT", "-Hx-amz-content-sha256: UNSIGNED-PAYLOAD"]
 for path, body in [("models", ""), ("models/t5.tar.gz", f"@{archive}")]:
-    curl(f"{api}/{path}", body, *more, "aws:amz:us-east-1:s3", "-XPUT")
+    curl(f"{api}/{path}", body, *more, *upload)
 image = "763104351884.dkr.ecr.us-east-1.amazonaws.com/huggingface-pytorch-tgi-inference:2"
 container = {"Image": image, "ModelDataUrl": "s3://models/t5.tar.gz"}
 more += ["aws:amz:us-east-1:sagemaker", "-Hx-amz-target: SageMaker.CreateModel"]
