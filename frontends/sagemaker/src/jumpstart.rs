@@ -137,8 +137,7 @@ fn of_entry(entry: &Entry) -> Value {
         "training_supported": entry.fine_tune,
         "incremental_training_supported": entry.fine_tune,
         "training_artifact_key": model_key(&entry.task, &entry.model),
-        "hosting_artifact_key": model_key(if entry.deploy { &entry.task } else { UNTRAINED }, &entry.model),
-        "hosting_use_script_uri": false,
+        "hosting_prepacked_artifact_key": model_key(if entry.deploy { &entry.task } else { UNTRAINED }, &entry.model),
         "predictor_specs": {
             "default_content_type": content_type,
             "supported_content_types": [content_type],
