@@ -77,6 +77,8 @@ def train(job: Job) -> None:
         if tested := measure("test"):
             job.report(at, tested)
         words = (network.loads() @ network.axes).T.cpu().numpy()
+        # A topic gains weight only against the others, even one whose own axis is unused.
+        words -= words.mean(axis=0)
         return summary.describe(corpus, words, network.mixtures(summary.sample(counts)))
 
     def save() -> None:

@@ -9,7 +9,7 @@ import numpy
 from .. import pictures
 from .counts import Corpus
 
-WORDS, PICTURES = 10, 6
+WORDS, PICTURES = 10, 5
 # Shares are measured on so many documents.
 SAMPLE = 2000
 
