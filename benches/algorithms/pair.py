@@ -57,6 +57,8 @@ class Case:
     target: float
     # Computes Cohort's quality, untimed, from the folder of the data and the job's JSON result.
     score: Callable[[Path, dict[str, Any]], float] | None = None
+    # Whether a first job installs packages. It is not timed.
+    installs: bool = False
 
 
 @dataclass
@@ -113,6 +115,8 @@ def compare(cluster: str, case: Case, data: Path, rounds: int) -> bool:
     """Prints a table, and returns whether the targets are met against every peer."""
     ours: list[Run] = []
     theirs: dict[str, list[Run]] = {name: [] for name in case.peers}
+    if case.installs:
+        run_cohort(cluster, case, data)
     for _ in range(rounds):
         ours.append(run_cohort(cluster, case, data))
         for name, runs in theirs.items():

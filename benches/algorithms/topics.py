@@ -7,6 +7,7 @@ are no logins, but owners of networks with their addresses. The peers' times inc
 Needs torch, scikit-learn and pandas, and `fetch.py review-words networks`.
 """
 
+import functools
 import ipaddress
 import math
 import zlib
@@ -38,10 +39,11 @@ def scikit_learn(data: Path, clock: pair.Clock) -> float:
     from scipy import sparse, special
     from sklearn.decomposition import LatentDirichletAllocation
 
-    train, held = documents(data)
     # Its online method needs far fewer passes than the usual one.
     model = LatentDirichletAllocation(TOPICS, learning_method="online", max_iter=4, random_state=0)
-    gamma = model.fit(sparse.csr_matrix(train)).transform(held, normalize=False).astype(float)
+    # It is slower with float32.
+    train, held = (it.astype(float) for it in documents(data))
+    gamma = model.fit(sparse.csr_matrix(train)).transform(held, normalize=False)
     clock.stop()
     # Its own perplexity includes the prior of the topics. This is the bound of the documents alone.
     beta, alpha = model.components_ / model.components_.sum(axis=1, keepdims=True), 1 / TOPICS
@@ -123,9 +125,10 @@ if __name__ == "__main__":
     whole = {"epochs": EPOCHS, "num_patience_epochs": EPOCHS}
     ntm = job("ntm", "review-words", "validation", num_topics=TOPICS, **whole)
     ips = job("ipinsights", "networks", "validation", vector_dim=SIZE, mini_batch_size=BATCH)
-    loss, area, ratio = "validation:total_loss", "validation:discriminator_auc", 0.91
+    loss, area = "validation:total_loss", "validation:discriminator_auc"
+    case = functools.partial(pair.Case, target=0.91, installs=True)
     pair.main(
-        pair.Case("lda", lda, {"sklearn": scikit_learn}, "perplexity", False, ratio, perplexity),
-        pair.Case("ntm", ntm, {"PyTorch": autoencoder}, loss, False, ratio),
-        pair.Case("ipinsights", ips, {"PyTorch": embeddings}, area, True, ratio),
+        case("lda", lda, {"sklearn": scikit_learn}, "perplexity", False, score=perplexity),
+        case("ntm", ntm, {"PyTorch": autoencoder}, loss, False),
+        case("ipinsights", ips, {"PyTorch": embeddings}, area, True),
     )
