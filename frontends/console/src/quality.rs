@@ -33,7 +33,7 @@ pub(crate) fn cell(fields: &BTreeMap<String, Value>) -> Markup {
 /// The metrics whose names say that they measure a model. Those of held-out data come first, and losses after scores.
 pub(crate) fn ranked<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     const ENDINGS: [&str; 7] = ["accuracy", "auc", "error", "loss", "mse", "perplexity", "score"];
-    const WORDS: [&str; 14] = [
+    const WORDS: [&str; 15] = [
         "acc",
         "aucpr",
         "bleu",
@@ -45,6 +45,7 @@ pub(crate) fn ranked<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
         "miou",
         "ndcg",
         "precision",
+        "pwll",
         "r2",
         "recall",
         "wer",
