@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -90,6 +91,15 @@ def settings_of(job: Job, base: str, channels: list[str]) -> dict[str, Any]:
     }
 
 
+def notes_of(event: dict[str, Any]) -> Iterator[str]:
+    if event.get("event") == "note":
+        yield event["text"]
+    for data in event.get("data", ()):
+        yield from data.get("warnings", ())
+        for it in data.get("left_out", ()):
+            yield f"left out: {it['count']} ({it['reason']}): {', '.join(it['names'])}"
+
+
 def run(job: Job, work: Path) -> None:
     program = os.environ.get("COHORT_PROGRAM", "cluster")
     # The others are about this command and its cluster.
@@ -101,11 +111,14 @@ def run(job: Job, work: Path) -> None:
     command = [program, "--json", "submit", "job.toml", "--local"]
     with subprocess.Popen(command, cwd=work, env=variables, stdout=subprocess.PIPE) as process:
         event: dict[str, Any] = {}
+        told: set[str] = set()
         for line in process.stdout or ():
             event = json.loads(line)
-            if event.get("event") == "note":
-                job.say(event["text"])
-            elif event.get("event") == "step" and event["loss"] is not None:
+            for text in notes_of(event):
+                if text not in told:
+                    told.add(text)
+                    job.say(text.replace(f"{work}/", ""))
+            if event.get("event") == "step" and event["loss"] is not None:
                 job.report(event["step"], {"train:loss": event["loss"]})
             elif event.get("event") == "evaluation":
                 job.report(event["step"], event["metrics"])

@@ -1,7 +1,9 @@
 """JumpStart's classes, as a member of a project, with the entries of `hub.rs`."""
 
+import io
 import json
 import tempfile
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import boto3
@@ -56,11 +58,14 @@ assert json.load(before["Body"])[0]["generated_text"] != "zzzz"
 
 with tempfile.TemporaryDirectory() as folder:
     Path(folder, "template.json").write_text('{"prompt": "{question}", "completion": "{answer}"}')
-    Path(folder, "train.jsonl").write_text('{"question": "Q:", "answer": "zzzzzzzz"}\n' * 100)
+    row = '{"question": "Q:", "answer": "zzzzzzzz"}\n'
+    Path(folder, "train.jsonl").write_text(row.replace("Q", "Q" * 5000) + row * 100)
     data = session.upload_data(folder)
 estimator = JumpStartEstimator(TINY, enable_network_isolation=True, **COMMON)
 estimator.set_hyperparameters(
     epoch="10", learning_rate="0.01", add_input_output_demarcation_key="False"
 )
-estimator.fit({"training": data}, logs=False)
+with redirect_stdout(io.StringIO()) as log:
+    estimator.fit({"training": data})
+assert "train/train.jsonl line 1 has" in log.getvalue(), log.getvalue()
 assert estimator.deploy().predict(REQUEST) == [{"generated_text": "zzzz"}]
