@@ -98,13 +98,12 @@ send(400, "POST", f"/v2/a/blobs/uploads/?digest={digest(b'a')}", b"b", "it is da
 send(400, "PUT", "/v2/a/manifests/1", image("none")[2], "lacks the blob")
 push("team/a_b", "latest", "first")
 prints("first", "run", "--name", "first", "--image", uri)
-(FOLDER / "steps.toml").write_text(
-    "name = 'steps'\n[steps.a.run]\nimage = 'team/a_b'\ncommand = 'a'"
-)
-os.chdir(FOLDER)
+(FOLDER / "work").mkdir()
+os.chdir(FOLDER / "work")
+pathlib.Path("steps.toml").write_text("name='steps'\n[steps.a.run]\nimage='team/a_b'\ncommand='a'")
 for word, state in [("first", "succeeded"), ("first", "cached"), ("second", "succeeded")]:
     push("team/a_b", "latest", word)
-    same(cluster("pipeline", "run", "steps.toml")[-1]["status"]["steps"]["a"]["state"], state)
+    same(cluster("pipeline", "run", "steps.toml")[-1]["steps"][0]["state"], state)
 prints("second", "run", "--image", f"{PORTS[1]}/team/a_b:latest")
 prints("first", "rerun", "first")
 same(len(ecr.describe_images(repositoryName="team/a_b")["imageDetails"]), 2)

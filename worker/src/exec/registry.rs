@@ -100,7 +100,11 @@ impl Registry {
             forbidden: None,
         };
         // As for Docker, one on this machine needs no TLS.
-        if own.is_none() && is_loopback(&url) && registry.send(&format!("{url}/v2/")).is_err() {
+        let has_no_tls = |error: io::Error| !error.to_string().contains("certificate");
+        if own.is_none()
+            && is_loopback(&url)
+            && registry.send(&format!("{url}/v2/")).is_err_and(has_no_tls)
+        {
             registry.url = format!("http://{host}");
         }
         Ok(registry)
