@@ -13,7 +13,7 @@ from sagemaker import image_uris
 from sagemaker.amazon.record_pb2 import Record
 from sagemaker.estimator import Estimator
 from sagemaker.serializer_utils import _write_recordio, read_records
-from support import ROLE, channel, cluster, end, put, refused, same, square, start
+from support import ROLE, channel, cluster, end, put, refused, sagemaker, same, square, start
 
 
 @contextmanager
@@ -22,7 +22,7 @@ def deployed(name, metric, least, files, **hyperparameters):
         put(f"{name}/{path}", body if isinstance(body, bytes) else "\n".join(map(json.dumps, body)))
     image = image_uris.retrieve(name, "us-east-1")
     estimator = Estimator(image, ROLE, 1, "ml.m5.large", hyperparameters=hyperparameters)
-    estimator.fit({it: f"s3://mine/{name}/{it}/" for it in {it.split("/")[0] for it in files}})
+    estimator.fit({it: f"s3://mine/{name}/{it}" for it in {it.split("/")[0] for it in files}})
     metrics = estimator.latest_training_job.describe()["FinalMetricDataList"]
     assert {it["MetricName"]: it["Value"] for it in metrics}[metric] > least, metrics
     predictor = estimator.deploy(1, "ml.m5.large")
@@ -48,7 +48,8 @@ def packed(*pairs):
 
 def logged(pattern):
     while not (found := re.search(pattern, str(cluster("logs", "endless")))):
-        assert cluster("job", "endless")[-1]["state"] != "failed"
+        job = sagemaker.describe_training_job(TrainingJobName="endless")
+        assert job["TrainingJobStatus"] != "Failed", job
         time.sleep(0.2)
     return found[1]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import io
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -78,6 +79,9 @@ def read(job: Job, name: str, names: dict[int, str]) -> list[Example]:
     masks = {it.relative_to(channel.folder).with_suffix(""): it for it in files.ending(".png")}
     for path in files.images:
         stem = Path(files.relative(path)).with_suffix("")
+        # The prefix `data/train` also brings the files of `data/train_annotation`.
+        if (twin := masks.get(Path(*stem.parts[1:]))) and filecmp.cmp(twin, path, shallow=False):
+            continue
         if stem not in masks:
             raise BadData(f"{files.source(path).name} has no mask {channel.name}/{stem}.png")
         mask = Source(f"{channel.name}/{stem}.png", masks[stem])
