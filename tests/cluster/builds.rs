@@ -57,7 +57,7 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
     write(app, &[(".dockerignore", "Dockerfile\n.*\n/data/\n!**/kept\n**.c\n"), ("sub/data", "")]);
     write(app, &[("sub/deep.c", "")]);
     let chmod = |mode| fs::set_permissions(app.join("text"), PermissionsExt::from_mode(mode));
-    chmod(0o644).and_then(|()| symlink("here", app.join("link"))).expect("made");
+    chmod(0o644).and_then(|()| symlink("text", app.join("link"))).expect("made");
     let python = std::env::var("COHORT_TEST_SM_DOCKER").ok();
     let Some(python) = python.filter(|_| write_base(folder) && compile(app)) else {
         return eprintln!("SKIPPED: builds: needs buildah, busybox, sm-docker and `cc -static`");
@@ -78,11 +78,11 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
     in_folder(folder, "build base -t base").expect_code(0);
     let first = build(" --json").expect_code(0).last_json();
     assert_eq!(first["image"], "app:latest");
-    assert_eq!(made(), "one a old 644 here ./data/kept ./program ./sub/data ./text");
+    assert_eq!(made(), "one a old 644 text ./data/kept ./program ./sub/data ./text");
     // Any worker sees that nothing has changed.
     write(app, &[("data/x", "ignored")]);
     let again = in_folder(folder, "build app -t app --host-label cohort/worker=w2").expect_code(0);
-    assert_eq!(again.stderr, "nothing has changed since the last build");
+    assert_eq!(again.stderr, "nothing has changed since the last build\n");
     says(&again, first["digest"].as_str().expect("a digest"));
     // A file, its mode, a link, the base and an argument each count.
     let gives = |more: &str, expected: &str| {
@@ -90,17 +90,17 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
         assert_eq!(made().split(" ./").next(), Some(expected));
     };
     write(app, &[("text", "b")]);
-    gives("", "one b old 644 here");
+    gives("", "one b old 644 text");
     chmod(0o600).expect("changed");
-    gives("", "one b old 600 here");
+    gives("", "one b old 600 text");
     fs::remove_file(app.join("link"))
-        .and_then(|()| symlink("away", app.join("link")))
+        .and_then(|()| symlink("sub", app.join("link")))
         .expect("made");
-    gives("", "one b old 600 away");
+    gives("", "one b old 600 sub");
     write(folder, &[("base/Dockerfile", &format!("{BASE}RUN echo new >/version\n"))]);
     in_folder(folder, "build base -t base").expect_code(0);
-    gives("", "one b new 600 away");
-    gives(" --build-arg WORD=two", "two b new 600 away");
+    gives("", "one b new 600 sub");
+    gives(" --build-arg WORD=two", "two b new 600 sub");
     says(&build(" --build-arg WORD=two --no-cache --target first").expect_code(0), "RUN cd");
 
     let port = free_ports(1)[0];
