@@ -114,6 +114,9 @@ def load_published() -> Any:
 
 def load(folder: Path | None) -> Any:
     """A pipeline for the folder, or for HF_MODEL_ID."""
+    if is_ours := os.environ.get("COHORT_IMAGE", "").startswith(IMAGE):
+        # Threads that spin would take the processors from those that pass the requests on.
+        os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     import torch
     import transformers
 
@@ -124,7 +127,7 @@ def load(folder: Path | None) -> Any:
     if folder and (folder / CONFIGS[0]).exists():
         config = json.loads((folder / CONFIGS[0]).read_bytes())
         architecture = (config.get("architectures") or [""])[0]
-        if os.environ.get("COHORT_IMAGE", "").startswith(IMAGE):
+        if is_ours:
             task = task or task_in(folder, config)
         if "pretrained_cfg" in config:
             # A model of timm has no files for its processor.
