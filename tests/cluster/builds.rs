@@ -93,9 +93,8 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
     gives("", "one b old 644 text");
     chmod(0o600).expect("changed");
     gives("", "one b old 600 text");
-    fs::remove_file(app.join("link"))
-        .and_then(|()| symlink("sub", app.join("link")))
-        .expect("made");
+    fs::remove_file(app.join("link")).expect("removed");
+    symlink("sub", app.join("link")).expect("made");
     gives("", "one b old 600 sub");
     write(folder, &[("base/Dockerfile", &format!("{BASE}RUN echo new >/version\n"))]);
     in_folder(folder, "build base -t base").expect_code(0);
@@ -103,17 +102,14 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
     gives(" --build-arg WORD=two", "two b new 600 sub");
     says(&build(" --build-arg WORD=two --no-cache --target first").expect_code(0), "RUN cd");
 
-    let port = free_ports(1)[0];
+    let closed = format!("\nFROM 127.0.0.1:{}/a\n", free_ports(1)[0]);
     for (text, expected) in [
         (
             "FROM base\n\n# why\nRUN true\nRUN echo && \\\n  exit 3\n",
             "line 5 of the Dockerfile: `RUN echo && exit 3` exited with code 3",
         ),
         ("FROM base\nRUN true &&\n  ls\n", "line 3 of the Dockerfile: found `ls`, expected an"),
-        (
-            &*format!("\nFROM 127.0.0.1:{port}/a\n"),
-            "line 2 of the Dockerfile: cannot fetch the image",
-        ),
+        (closed.as_str(), "line 2 of the Dockerfile: cannot fetch the image"),
     ] {
         write(folder, &[("wrong", text)]);
         let told = build(" -f wrong").expect_code(7).stderr;

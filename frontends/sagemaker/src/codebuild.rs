@@ -42,12 +42,9 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
             Ok(json!({}))
         }
         "StartBuild" => {
-            if let Some((other, _)) =
-                request.as_object().into_iter().flatten().find(|it| it.0.ends_with("Override"))
-            {
-                return Err(invalid(format!(
-                    "{other:.80} is not available here: change the project"
-                )));
+            let mut members = request.as_object().into_iter().flatten();
+            if let Some((other, _)) = members.find(|it| it.0.ends_with("Override")) {
+                return Err(invalid(format!("{other:.80} is not available: change the project")));
             }
             let missing = format!("there is no project `{name:.300}`");
             let missing = || ApiError::new("ResourceNotFoundException", missing);
@@ -55,9 +52,8 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
         }
         "BatchGetBuilds" => {
             let (mut builds, mut missing) = (Vec::new(), Vec::new());
-            for id in
-                request["ids"].as_array().into_iter().flatten().filter_map(Value::as_str).take(100)
-            {
+            let ids = request["ids"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            for id in ids.take(100) {
                 match describe(api, id).await? {
                     Some(build) => builds.push(build),
                     None => missing.push(id),
@@ -102,9 +98,8 @@ async fn start(api: &Api, project: &Value) -> Result<Value> {
         ..CommandSpec::of_module(name_of(&format!("build-{number}"))?, BUILD_MODULE, [""; 0])
     };
     let id = format!("{}:{}", text(project, "name"), api.client.submit(&spec).await?.id);
-    Ok(
-        json!({ "build": { "id": id, "projectName": project["name"], "buildStatus": "IN_PROGRESS" } }),
-    )
+    let build = json!({ "id": id, "projectName": project["name"], "buildStatus": "IN_PROGRESS" });
+    Ok(json!({ "build": build }))
 }
 
 async fn describe(api: &Api, id: &str) -> Result<Option<Value>> {

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use api::ExitClass;
 use api::protocol::session::ExitCause;
 use api::records::Phase;
-use api::resources::TaskResources;
 use api::spec::command::{BUILD_MODULE, CommandSpec};
 use clap::Args;
 use ignore::WalkBuilder;
@@ -51,9 +50,6 @@ pub struct Build {
     /// Download the base images of other registries again.
     #[arg(long)]
     pull: bool,
-    /// Processor cores for the build [default: no limit].
-    #[arg(long, value_name = "N")]
-    cpus: Option<f64>,
     #[command(flatten)]
     queue: QueueFlags,
 }
@@ -121,8 +117,6 @@ async fn make(
     options.extend(names.iter().map(|it| format!("--tag={}:{}", it.repository, it.version())));
     options.extend(args.options());
     options.push(format!("--address={}", kept.address));
-    let resources = TaskResources { cpus: args.cpus, ..TaskResources::default() };
-    resources.validate().map_err(|error| CliError::usage(error.to_string()))?;
     let queue = args.queue.chosen().map_err(CliError::usage)?;
 
     let (root, skipped) = (folder.clone(), ignored.clone());
@@ -140,7 +134,6 @@ async fn make(
     let spec = CommandSpec {
         source: Some(sent),
         environment: [("COHORT_DOCKERFILE".to_owned(), dockerfile)].into(),
-        resources,
         queue,
         ..CommandSpec::of_module(name, BUILD_MODULE, options)
     };
