@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 /// The name of AWS's image. In `COHORT_IMAGE`, it selects Triton's protocol.
 pub const IMAGE: &str = "sagemaker-tritonserver";
+/// The variable with the full name of that image. A host whose podman or docker can get it runs the real one.
+pub const REPLACED_VARIABLE: &str = "COHORT_REPLACED_IMAGE";
 const CONFIG: &str = "config.pbtxt";
 const FILES: [&str; 2] = ["model.onnx", "model.pt"];
 

@@ -229,6 +229,9 @@ async fn import_container(
     let is_bare = many.is_some() && schema.is_some();
     let triton = images::triton(image, many.is_none().then(|| folder.path()));
     let triton = triton.filter(|_| !has_plain_handlers);
+    if triton.is_some() {
+        environment.insert(python::triton::REPLACED_VARIABLE.into(), image.into());
+    }
     let mut runtime = is_bare.then(Default::default).or_else(|| images::find(image)).or(triton);
     if let Some(runtime) = &mut runtime
         && code.join(MODEL_BUILDER).exists()

@@ -176,9 +176,6 @@ pub(crate) fn triton(image: &str, folder: Option<&std::path::Path>) -> Option<En
     let is_named = repository == python::triton::IMAGE && digest.is_none();
     (is_named && TABLE.triton_accounts.iter().any(is_of_aws)).then(|| Environment {
         packages: vec![python::triton::requirements(folder), "pip".into()],
-        note: Some(format!(
-            "Cohort's own server replaces {image}; to run that image, give it another name"
-        )),
         ..Environment::default()
     })
 }

@@ -184,19 +184,29 @@ pub(super) fn program(
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),
     };
+    let replaced = spec.environment.get(python::triton::REPLACED_VARIABLE).map(|name| ImageSpec {
+        name: name.clone(),
+        is_fresh: false,
+        is_read_only: false,
+        digest: None,
+    });
+    let is_optional = spec.image.is_none();
     let container =
-        spec.image.map(|ImageSpec { name, is_fresh, is_read_only, digest }| Container {
-            is_read_only,
-            start,
-            image: Image { cache: site.cache("images"), name, is_fresh, digest, registry },
-            changes: folders.changes(task).join("image"),
-            folders: [folders.folder(&task.workload)]
-                .into_iter()
-                .chain(python.as_ref().map(PythonEnvironment::pip_cache))
-                .chain(packages.filter(|_| python.is_some()))
-                .chain(working.iter().flat_map(Working::folders))
-                .collect(),
-            environment: environment.clone(),
+        spec.image.or(replaced).map(|ImageSpec { name, is_fresh, is_read_only, digest }| {
+            Container {
+                is_optional,
+                is_read_only,
+                start,
+                image: Image { cache: site.cache("images"), name, is_fresh, digest, registry },
+                changes: folders.changes(task).join("image"),
+                folders: [folders.folder(&task.workload)]
+                    .into_iter()
+                    .chain(python.as_ref().map(PythonEnvironment::pip_cache))
+                    .chain(packages.filter(|_| python.is_some()))
+                    .chain(working.iter().flat_map(Working::folders))
+                    .collect(),
+                environment: environment.clone(),
+            }
         });
     let channels = spec.channels;
     let plan = ExecPlan {
