@@ -67,7 +67,7 @@ for key, value, message in [
     assert message in curl(f"{client.base_url}chat/completions", asked | {key: value})
 
 # A model with an encoder, in the image of TGI.
-config = transformers.T5Config(**SIZES, decoder_start_token_id=0, initializer_factor=4.0)
+config = transformers.T5Config(**SIZES, num_decoder_layers=2, decoder_start_token_id=0)
 t5, aws = transformers.T5ForConditionalGeneration(config), json.loads(cluster("--json", "env"))
 archive = shutil.make_archive(folder := save("t5", t5, {}), "gztar", folder)
 api, key = aws["AWS_ENDPOINT_URL"], "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**aws)
