@@ -100,10 +100,7 @@ answer = deploy("pickled", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.
 same([round(float(score), 5) for score in answer.split(",")], [0.24325, 0.58577])
 sagemaker.delete_endpoint(EndpointName="pickled")
 pickled = Path(__file__).with_name("xgboost-0.90-classifier.pkl").read_bytes()
-same(
-    deploy("labels", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8").split(),
-    ["3", "7"],
-)
+same(deploy("labels", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8"), "3,7")
 sagemaker.delete_endpoint(EndpointName="labels")
 
 # The SDK sets the variable to nothing if there is no script.
