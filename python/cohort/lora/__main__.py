@@ -117,7 +117,7 @@ def run(job: Job, work: Path) -> None:
             for text in notes_of(event):
                 if text not in told:
                     told.add(text)
-                    job.say(text.replace(f"{work}/", ""))
+                    job.say(text)
             if event.get("event") == "step" and event["loss"] is not None:
                 job.report(event["step"], {"train:loss": event["loss"]})
             elif event.get("event") == "evaluation":

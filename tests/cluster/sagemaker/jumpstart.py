@@ -67,5 +67,5 @@ estimator.set_hyperparameters(
 )
 with redirect_stdout(io.StringIO()) as log:
     estimator.fit({"training": data})
-assert "train/train.jsonl line 1 has" in log.getvalue(), log.getvalue()
+assert "train.jsonl line 1 has" in log.getvalue(), log.getvalue()
 assert estimator.deploy().predict(REQUEST) == [{"generated_text": "zzzz"}]
