@@ -9,9 +9,9 @@ from sagemaker.estimator import Estimator
 from support import ROLE, cluster, get, put, refused, same
 
 dice, machine = numpy.random.default_rng(0), (1, "ml.m5.large")
-# A document has any of three topics, with three words each. Twelve more words are in all.
-present = numpy.vstack([numpy.eye(3), dice.random((800, 3)) < 0.4]).repeat(3, axis=1)
-counts = dice.poisson(numpy.hstack([1 + 12 * present, numpy.full((803, 12), 2)])).astype("f")
+# A document is a mixture of three topics, with three words each. Twelve more words are in all.
+present = numpy.vstack([numpy.eye(3), dice.dirichlet([0.3] * 3, 800)]).repeat(3, axis=1)
+counts = dice.poisson(numpy.hstack([1 + 24 * present, numpy.full((803, 12), 2)])).astype("f")
 for estimator, field, metric in (
     (LDA(ROLE, machine[1], 3), "topic_mixture", "pwll"),
     (NTM(ROLE, *machine, 3, epochs=10), "topic_weights", "total_loss"),
