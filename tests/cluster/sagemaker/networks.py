@@ -83,7 +83,8 @@ with deployed("seq2seq", "validation:bleu", 0.99, files, **sizes) as send:
 data = [channel(it, f"seq2seq/{it}/") for it in ("train", "validation", "vocab")]
 settings = {"checkpoint_threshold": "0", "checkpoint_frequency_num_batches": "9"}
 settings |= {"rnn_num_hidden": "8"}
-start("endless", image="x/seq2seq:1", InputDataConfig=data, HyperParameters=settings)
+image = image_uris.retrieve("seq2seq", "us-east-1")
+start("endless", image=image, InputDataConfig=data, HyperParameters=settings)
 logged("(validation-perplexity)")
 cluster("stop", "endless")
 same(end("endless")["TrainingJobStatus"], "Stopped")
