@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import functools
 import json
 import os
 import re
@@ -41,14 +42,17 @@ class Buildah:
             # As after `buildah unshare`. Otherwise it would use the folders of the host's root.
             os.environ.update(_CONTAINERS_USERNS_CONFIGURED="done", _CONTAINERS_ROOTLESS_UID=user)
             os.environ.setdefault("XDG_RUNTIME_DIR", str(scratch))
+
+    @functools.cached_property
+    def program(self) -> list[str]:
         cache = hold(Path(os.environ["COHORT_BUILD_CACHE"]))
         # Overlays are much faster than copies, but not every file system can hold them.
         for driver in ("overlay", "vfs"):
-            self.program = ["buildah", f"--storage-driver={driver}", f"--root={cache}/{driver}"]
-            self.program.append(f"--runroot={cache}/{driver}-run")
-            tried = subprocess.run([*self.program, "containers"], capture_output=True, check=False)
-            if tried.returncode == 0:
+            words = ["buildah", f"--storage-driver={driver}", f"--root={cache}/{driver}"]
+            words.append(f"--runroot={cache}/{driver}-run")
+            if not subprocess.run([*words, "ps"], capture_output=True, check=False).returncode:
                 break
+        return words
 
     def run(self, words: list[str], failure: Reword, shown: Reword = str) -> str:
         """Shows its output, and returns the last line. `failure` makes a message from buildah's."""
