@@ -105,7 +105,7 @@ for word, state in [("first", "succeeded"), ("first", "cached"), ("second", "suc
     push("team/a_b", "latest", word)
     same(cluster("pipeline", "run", "steps.toml")[-1]["steps"][0]["state"], state)
 prints("second", "run", "--image", f"{PORTS[1]}/team/a_b:latest")
-prints("first", "rerun", "first")
+prints("first", "rerun", "first", "--follow")
 same(len(ecr.describe_images(repositoryName="team/a_b")["imageDetails"]), 2)
 # containers.rs sees what becomes of the blobs of these.
 cluster("run", "--detach", "--name", "waits", "--ranks", "9", "--image", "team/a_b")
