@@ -19,10 +19,13 @@ use crate::server::BuiltIn;
 /// Starts a model, and waits until it is ready. `exec`: what `cluster exec` reads, or a list of that for several containers.
 pub(crate) fn start<'a>(
     fact: &'a ModelFact,
-    exec: Option<Value>,
+    mut exec: Option<Value>,
     around: &'a Around,
 ) -> BoxFuture<'a, Result<Box<dyn Container>, ServeError>> {
     Box::pin(async move {
+        if let Some(exec) = &mut exec {
+            crate::triton::choose(exec).await;
+        }
         let container: Box<dyn Container> = match (exec, &fact.chain) {
             (Some(exec), Some(chain)) => Box::new(Containers::start(chain, exec, around).await?),
             (Some(exec), None) if exec["module"]["name"] == NETWORK_MODULE => {

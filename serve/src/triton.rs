@@ -1,11 +1,14 @@
 //! Triton's routes below `/v2`. Their requests become those of SageMaker's image, whose content type says where the JSON
 //! ends. So a captured request, or one that tests the next model, is complete without Triton's own header.
 
+use std::process::Command;
+
 use api::protocol::events::ModelFact;
 use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use serde_json::Value;
 
 use crate::container::header_text;
 
@@ -18,6 +21,27 @@ const BINARY: &str = "application/vnd.sagemaker-triton.binary+json;json-header-s
 pub(crate) fn is_served(fact: &ModelFact) -> bool {
     let image = fact.program.as_ref().and_then(|it| it.environment.get("COHORT_IMAGE"));
     fact.chain.is_none() && image.is_some_and(|it| it.starts_with(python::triton::IMAGE))
+}
+
+/// Leaves Triton's real image in a plan if podman or docker have it or can pull it, and else the packages of our own server.
+pub(crate) async fn choose(exec: &mut Value) {
+    let name = exec["container"]["environment"][python::triton::REPLACED_VARIABLE].as_str();
+    let name = name.filter(|it| exec["container"]["image"]["name"] == *it);
+    let Some(name) = name.map(str::to_owned) else { return };
+    let find = move || {
+        let works = |words: &[&str]| {
+            let ended = |tool| Command::new(tool).args(words).args(["--", &name]).output();
+            ["podman", "docker"].into_iter().flat_map(ended).any(|it| it.status.success())
+        };
+        let is_real =
+            works(&["image", "inspect"]) || !api::outside::is_offline() && works(&["pull"]);
+        if !is_real {
+            eprintln!("cluster: Cohort's own server replaces {name}, which this host cannot get");
+        }
+        is_real
+    };
+    let is_real = tokio::task::spawn_blocking(find).await.unwrap_or_default();
+    exec[if is_real { "python" } else { "container" }] = Value::Null;
 }
 
 /// Middleware that translates the headers of a request and its answer.

@@ -219,17 +219,9 @@ fn podman_provides_images_by_name() {
         let args = ["run", "--local", "--image", image, "--", "exit", "7"];
         run(command(&folder.join("c"), &args).current_dir(folder))
     };
-    // As for Triton's image: the program runs in it if the host has it, and else without it.
-    let replaced = |program: &[&str]| {
-        let variable = format!("COHORT_REPLACED_IMAGE={name}");
-        let args = [&["run", "--local", "--env", &variable, "--"], program].concat();
-        run(command(&folder.join("c"), &args).current_dir(folder))
-    };
-    let (ended, inside) = (start(&name), replaced(&["exit", "8"]));
+    let ended = start(&name);
     assert!(podman(&["save", "--output", "image.tar", &name]) && podman(&["rmi", &name]));
     ended.expect_code(7);
-    inside.expect_code(8);
-    common::says(&replaced(&["./program", "exit", "9"]).expect_code(9), "own server replaces");
     start("image.tar").expect_code(7);
     let missing = start("localhost/no-such-image").expect_code(1);
     assert!(missing.stderr.contains("image `localhost/no-such-image`: "), "{missing:?}");

@@ -355,17 +355,6 @@ impl ExecPlan {
         channels: &BTreeMap<String, PathBuf>,
         former: Option<Packages>,
     ) -> Result<(String, Command), ExecError> {
-        if let Some(container) = self.container.as_ref().filter(|it| it.is_optional) {
-            let plan = if container.image.is_within_reach() {
-                let container = Some(Container { is_optional: false, ..container.clone() });
-                Self { container, python: None, ..self.clone() }
-            } else {
-                let name = &container.image.name;
-                eprintln!("cluster: Cohort's own server replaces {name}, which this host lacks");
-                Self { container: None, ..self.clone() }
-            };
-            return plan.prepare(channels, former);
-        }
         let mut environment = BTreeMap::<String, OsString>::new();
         let mut argv = match self.expands_arguments {
             true => arguments::with_folders(&self.argv, channels),

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 
@@ -72,6 +73,23 @@ for name, account in (("graph", "785573368785"), ("own", "123456789012")):
 cluster("deploy", "graph")
 assert "Cohort's own server replaces" in str(cluster("logs", "graph"))
 assert "COHORT_IMAGE" not in str(cluster("get", "model", "own"))
+# A host that has the real image runs that. This one only answers /ping.
+real = f"785573368785.dkr.ecr.us-east-1.amazonaws.com/sagemaker-tritonserver:{os.getpid()}"
+files = root.with_name("real")
+files.mkdir()
+shutil.copy(shutil.which("busybox"), files)
+(files / "Containerfile").write_text(
+    'FROM scratch\nCOPY Containerfile /ping\nCOPY busybox /\nENTRYPOINT ["/busybox", "sh", "-c", '
+    '"/busybox echo the real one; /busybox httpd -f -p $SAGEMAKER_BIND_TO_PORT"]\n'
+)
+subprocess.run(["podman", "build", "--tag", real, files], check=True)
+try:
+    container = {"Image": real, "ModelDataUrl": "s3://mine/graph.tar"}
+    sagemaker.create_model(ModelName="real", ExecutionRoleArn=ROLE, PrimaryContainer=container)
+    cluster("deploy", "real")
+finally:
+    subprocess.run(["podman", "rmi", real], check=True)
+assert "the real one" in str(cluster("logs", "real"))
 call = boto3.client("sagemaker-runtime").invoke_endpoint
 one = {"name": "X", "datatype": "FP32", "shape": [3, 2], "data": [*range(6)]}
 answer = json.load(call(EndpointName="graph", Body=json.dumps({"inputs": [one]}))["Body"])

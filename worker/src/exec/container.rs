@@ -33,8 +33,6 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Container {
     pub(crate) image: Image,
-    /// Whether Cohort's own server takes its place if this host cannot get the image.
-    pub(crate) is_optional: bool,
     pub(crate) start: Start,
     /// For the files that the program changes in the image.
     pub(crate) changes: PathBuf,

@@ -170,12 +170,6 @@ impl Image {
         checked.unwrap_or(Ok(())).map_err(|error| error.to_string())
     }
 
-    /// Whether podman or docker have it, or can get it.
-    pub(super) fn is_within_reach(&self) -> bool {
-        let here = TOOLS.into_iter().find_map(|tool| id_in(tool, &self.name));
-        here.or_else(|| self.pull_with_tool()).is_some()
-    }
-
     /// The tool that has got the image from its registry, and the image's id.
     fn pull_with_tool(&self) -> Option<(&'static str, String)> {
         self.check_outside().ok()?;

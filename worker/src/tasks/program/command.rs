@@ -184,17 +184,14 @@ pub(super) fn program(
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),
     };
-    let replaced = spec.environment.get(python::triton::REPLACED_VARIABLE).map(|name| ImageSpec {
-        name: name.clone(),
-        is_fresh: false,
-        is_read_only: false,
-        digest: None,
-    });
-    let is_optional = spec.image.is_none();
+    // The replica chooses between this image and the packages.
+    let replaced =
+        replica.and(spec.environment.get(python::triton::REPLACED_VARIABLE)).map(|name| {
+            ImageSpec { name: name.clone(), is_fresh: false, is_read_only: false, digest: None }
+        });
     let container =
         spec.image.or(replaced).map(|ImageSpec { name, is_fresh, is_read_only, digest }| {
             Container {
-                is_optional,
                 is_read_only,
                 start,
                 image: Image { cache: site.cache("images"), name, is_fresh, digest, registry },
