@@ -62,6 +62,24 @@ def test_files_beside_a_model_are_no_models(tmp_path):
         pipelines.find(checkpoint)
 
 
+def test_a_request_neither_runs_code_nor_opens_files():
+    def for_texts(inputs, **_):
+        return inputs
+
+    def for_images(inputs):
+        return inputs
+
+    for_images.image_processor = object()
+    assert pipelines.predict({"inputs": __file__}, for_texts) == __file__
+    assert pipelines.predict({"inputs": "QUJD" * 9999}, for_images) == "QUJD" * 9999
+    for inputs in ("/dev/zero", [{"image": f"file://{__file__}"}]):
+        with pytest.raises(formats.Refused, match="found the path"):
+            pipelines.predict({"inputs": inputs}, for_images)
+    parameters = {"generate_kwargs": {"custom_generate": "a/b"}}
+    with pytest.raises(formats.Refused, match="custom_generate"):
+        pipelines.predict({"inputs": "a", "parameters": parameters}, for_texts)
+
+
 def test_a_model_of_xgboost_0_90_can_have_any_name(tmp_path):
     names = b"".join(len(name).to_bytes(8, "little") + name for name in (b"reg:linear", b"gbtree"))
     (tmp_path / "mine").write_bytes(b"\0\0\0?".ljust(136, b"\0") + names)

@@ -271,7 +271,22 @@ def decode(body: bytes, content_type: str) -> Any:
     raise Refused(415, f"content type {content_type}: expected {JSON}, {CSV}, an image or audio")
 
 
+def guard(value: Any, opens_files: bool = False) -> None:
+    """Refuses a request that would make the library run code, or open a file of this host."""
+    if isinstance(value, dict):
+        for key in value.keys() & {"custom_generate", "trust_remote_code"}:
+            raise Refused(400, f"a request cannot set `{key}`: leave it out")
+        value = list(value.values())
+    if isinstance(value, list):
+        for part in value:
+            guard(part, opens_files)
+    elif opens_files and isinstance(value, str) and os.path.exists(value.removeprefix("file://")):
+        raise Refused(400, f"found the path {value!r:.80}, expected the content of a file")
+
+
 def predict(data: Any, model: Any) -> Any:
+    readers = ("image_processor", "feature_extractor", "processor")
+    guard(data, any(getattr(model, name, None) is not None for name in readers))
     if not isinstance(data, dict):
         return model(data)
     data = dict(data)

@@ -89,6 +89,7 @@ class Forms(HuggingFace):
             return Asked(lambda: self.read(texts_of("the body", value)))
         data = pipelines.decode(body, JSON if kind == OPENAI else content_type)
         keys = data if isinstance(data, dict) else {}
+        pipelines.guard(keys)
         if kind == OPENAI:
             return self.openai(keys)
         if self.embeds and ("text_inputs" in keys or "mode" in keys):
@@ -105,6 +106,8 @@ class Forms(HuggingFace):
         if "sequences" in keys and self.task == "zero-shot-classification":
             keys["multi_label"] = keys.pop("multi_class", keys.get("multi_label", False))
             only(keys, "sequences", "candidate_labels", "multi_label", "hypothesis_template")
+            for text in texts_of("sequences", keys["sequences"]):
+                self.check_length(text)
             return Asked(lambda: model(**keys))
         return data
 
@@ -198,16 +201,20 @@ class Forms(HuggingFace):
         self.expect(TEXT, "text-classification", "token-classification", *WRITING)
         if len(texts) > 1 + (self.task == "text-classification"):
             raise Refused(400, f"found {len(texts)} texts, expected one, or a pair to classify")
-        tokenizer = self.model.tokenizer
-        if (count := len(tokenizer(*texts).input_ids)) > (most := tokenizer.model_max_length):
-            raise Refused(400, f"the text has {count} tokens, expected at most {most}: divide it")
+        self.check_length(*texts)
         if self.task == "text-classification":
             return self.classes({"text": texts[0], "text_pair": [*texts, None][1]})
         if self.task == "token-classification":
             return {"predictions": self.model(texts[0])}
         return self.generate(texts[0], {})[0]
 
+    def check_length(self, *texts: str) -> None:
+        tokenizer = self.model.tokenizer
+        if (count := len(tokenizer(*texts).input_ids)) > (most := tokenizer.model_max_length):
+            raise Refused(400, f"the text has {count} tokens, expected at most {most}: divide it")
+
     def generate(self, text: str, parameters: dict[str, Any]) -> Any:
+        self.check_length(text)
         # JumpStart's transforms have their settings there.
         parameters = ast.literal_eval(os.environ.get("HYPER_PARAMS", "{}")) | parameters
         if isinstance(self.model, pipelines.Rewriter):
@@ -232,6 +239,8 @@ class Forms(HuggingFace):
         return named | {f"{key}s": [one[key] for one in found[0]] for key in found[0][0]}
 
     def look(self, image: Any) -> Any:
+        from PIL import ImageOps
+
         self.expect(IMAGE, "image-classification", "object-detection", "image-feature-extraction")
         if self.task == "image-classification":
             return self.classes(image)
@@ -239,6 +248,8 @@ class Forms(HuggingFace):
             return {"embedding": self.model(image, pool=True)[0]}
         names = self.model.model.config.id2label
         labels = [names.get(at, "N/A") for at in range(max(names) + 1)]
+        # The pipeline turns a photo upright, and its boxes refer to that.
+        image = ImageOps.exif_transpose(image)
         found = sorted(self.model(image), key=lambda it: -it["score"])
         sides = list(zip(("xmin", "ymin", "xmax", "ymax"), image.size * 2, strict=True))
         boxes = [[min(max(it["box"][key] / size, 0), 1) for key, size in sides] for it in found]
