@@ -86,9 +86,11 @@ def handle(call: dict[str, Any], event: str, code: str, folder: Path) -> None:
         sys.path.insert(0, code)
         # Lambda's root logger has a handler, so functions only set its level.
         logging.basicConfig(format="[%(levelname)s] %(message)s")
+        # The time of the import counts.
+        context = Context(settings, call["arn"])
         module, _, name = settings["Handler"].replace("/", ".").rpartition(".")
         handler = getattr(importlib.import_module(module), name)
-        result = handler(json.loads(event), Context(settings, call["arn"]))
+        result = handler(json.loads(event), context)
         answer = json.dumps(result, default=plain, allow_nan=False)
         if len(answer) > ANSWER_BYTES_MAX:
             raise ValueError(

@@ -64,6 +64,12 @@ own.update_function_configuration(**NAMED, Timeout=120)
 refused("expected 1 to 900", own.update_function_configuration, **NAMED, Timeout=901)
 refused("expected Python", own.update_function_configuration, **NAMED, Runtime="nodejs20.x")
 refused("no zip archive", own.update_function_code, **NAMED, ZipFile=b"print()")
+# A client that repeats its request gets the answer of the first run.
+again = client(ann, "lambda")
+again.meta.events.register(
+    "before-send", lambda request, **_: request.headers.update({"amz-sdk-invocation-id": "ab-12"})
+)
+same(*(call({"code": "context.aws_request_id, time.time()"}, again) for _ in range(2)))
 refused("is no JSON", own.invoke, **NAMED, Payload=b"{")
 refused("ResourceNotFoundException", own.get_function, FunctionName="my-work")
 

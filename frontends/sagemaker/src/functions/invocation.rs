@@ -92,20 +92,29 @@ pub(super) async fn invoke(
         .filter(|it| serde_json::from_str::<IgnoredAny>(it).is_ok())
         .ok_or_else(|| ApiError::new("InvalidRequestContentException", "the payload is no JSON"))?;
     let nonce = api::random::random_hex::<4>().map_err(|error| ApiError::unavailable(&error))?;
-    let name = name_of(&format!("{:.40}-{nonce}", function.id))?;
-    let spec = command(api, caller, function, name, event, &Value::Null)?;
+    // A client that has waited too long asks again with this id. It then follows the same command.
+    let call = head.headers.get("amz-sdk-invocation-id").and_then(|it| it.to_str().ok());
+    let call = call.map(|it| it.replace('-', "")).filter(|it| u128::from_str_radix(it, 16).is_ok());
+    let name = name_of(&format!("{:.40}-{:.16}", function.id, call.unwrap_or(nonce)))?;
+    let spec = command(api, caller, function, name.clone(), event, &Value::Null)?;
+    let start = async {
+        match api.client.workload(KIND_COMMAND, name.as_str()).await {
+            Ok(former) => Ok(former.id),
+            Err(_) => api.client.submit(&spec).await.map(|it| it.id),
+        }
+    };
     match head.headers.get("x-amz-invocation-type").map(HeaderValue::as_bytes) {
         None | Some(b"RequestResponse") => {}
         Some(b"DryRun") => return Ok(StatusCode::NO_CONTENT.into_response()),
         Some(b"Event") => {
-            api.client.submit(&spec).await?;
+            start.await?;
             return Ok(StatusCode::ACCEPTED.into_response());
         }
         Some(_) => {
             return Err(invalid("expected the InvocationType RequestResponse, Event or DryRun"));
         }
     }
-    let id = api.client.submit(&spec).await?.id;
+    let id = start.await?;
     let has_ended = |it: &Workload<IgnoredAny>| it.status.phase.is_terminal();
     // After an error of the server, the client would call the function again.
     let lost =
