@@ -33,8 +33,9 @@ pub(crate) async fn choose(exec: &mut Value) {
             let ended = |tool| Command::new(tool).args(words).args(["--", &name]).output();
             ["podman", "docker"].into_iter().flat_map(ended).any(|it| it.status.success())
         };
-        let is_real =
-            works(&["image", "inspect"]) || !api::outside::is_offline() && works(&["pull"]);
+        let is_here = || works(&["image", "inspect"]);
+        // The `docker` of `cluster env --docker` accepts every pull.
+        let is_real = is_here() || !api::outside::is_offline() && works(&["pull"]) && is_here();
         if !is_real {
             eprintln!("cluster: Cohort's own server replaces {name}, which this host cannot get");
         }

@@ -7,7 +7,8 @@
 //! sweeps/NONCE       a deletion that runs; see `sweep.rs`
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::spec::image::{MANIFEST_BYTES_MAX, Manifest, check_digest};
@@ -27,7 +28,10 @@ const CHUNKS_MAX: usize = 10_000;
 /// A client that sends nothing for so long loses its request.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// Each write has several parts of 16 MiB in memory. Further ones wait.
-static WRITES: Semaphore = Semaphore::const_new(4);
+static WRITES: Semaphore = Semaphore::const_new(8);
+/// So that the slow clients of one project leave room for others.
+const WRITES_OF_PROJECT: usize = 4;
+static PROJECTS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
 /// Faults of the client are [`StoreError::Address`].
 type Content = BoxStream<'static, Result<Bytes, StoreError>>;
@@ -217,7 +221,12 @@ impl Blobs {
     }
 
     async fn write(&self, key: &str, content: Content) -> Result<(), StoreError> {
-        let _turn = WRITES.acquire().await;
+        let own = {
+            let mut all = PROJECTS.lock().unwrap_or_else(PoisonError::into_inner);
+            let new = || Arc::new(Semaphore::new(WRITES_OF_PROJECT));
+            Arc::clone(all.entry(self.folder.clone()).or_insert_with(new))
+        };
+        let _turns = (own.acquire().await, WRITES.acquire().await);
         self.store.put_stream(key, None, content).await
     }
 }

@@ -54,6 +54,13 @@ def build(args: argparse.Namespace, text: str, scratch: Path, options: list[str]
     arguments = dict(pair.split("=", 1) for pair in args.build_arg if "=" in pair)
     stages = dockerfile.stages(text, arguments)
     steps = [step.text for stage in stages for step in stage.steps]
+    # The base images are those for this host, and RUN runs here.
+    own = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, "")
+    named = re.findall(r"(?im)^\s*FROM\s+--platform=[\"']?(\w\S*)", text)
+    for platform in filter(None, [args.platform, *named]):
+        if own not in re.findall(r"\w+", platform) and os.uname().machine not in platform:
+            advice = "choose another worker with --host-label"
+            raise BuildError(f"found the platform {platform}, expected linux/{own}: {advice}")
     bases = dockerfile.bases(stages, args.target)
     buildah = Buildah(scratch, registry)
     kept = {name: place for name in bases if (place := registry.pinned(name))}

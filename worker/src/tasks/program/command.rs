@@ -184,11 +184,11 @@ pub(super) fn program(
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),
     };
-    // The replica chooses between this image and the packages.
-    let replaced =
-        replica.and(spec.environment.get(python::triton::REPLACED_VARIABLE)).map(|name| {
-            ImageSpec { name: name.clone(), is_fresh: false, is_read_only: false, digest: None }
-        });
+    // The replica chooses between this image and the packages. A project must not use the worker's podman.
+    let replaced = spec.environment.get(python::triton::REPLACED_VARIABLE);
+    let replaced = replaced.filter(|_| replica.is_some() && tenancy.is_none()).map(|name| {
+        ImageSpec { name: name.clone(), is_fresh: false, is_read_only: false, digest: None }
+    });
     let container =
         spec.image.or(replaced).map(|ImageSpec { name, is_fresh, is_read_only, digest }| {
             Container {
