@@ -83,6 +83,7 @@ VALID = {
     "SourceArn": "arn:aws:sagemaker:us-east-1:000000000000:experiment-trial-component/missing",
     "DestinationArn": "arn:aws:sagemaker:us-east-1:000000000000:artifact/missing",
     "DesiredWeightsAndCapacities": [{"VariantName": "a"}],
+    "DesiredRuntimeConfig": {"CopyCount": 1},
 }
 assert len(AVAILABLE) >= 25
 for operation in AVAILABLE:
