@@ -50,7 +50,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Manage models",
         everyday: &[("models", "List models")],
-        others: "catalogue register approve reject alias model-group import adapt combine optimize export",
+        others: "register approve reject alias model-group import adapt combine optimize export",
         example: "register digits --group classifiers",
     },
     Group {
@@ -60,7 +60,7 @@ const GROUPS: &[Group] = &[
             ("endpoints", "List endpoints"),
             ("predict digits --input digits/sample.json", "Send a request to a model"),
         ],
-        others: "chat serve transform scale shadow rollback recommend",
+        others: "catalogue chat serve transform scale shadow rollback recommend",
         example: "rollback digits",
     },
     Group {
