@@ -80,12 +80,13 @@ files.mkdir()
 shutil.copy(shutil.which("busybox"), files)
 (files / "Containerfile").write_text(
     'FROM scratch\nCOPY Containerfile /ping\nCOPY busybox /\nENTRYPOINT ["/busybox", "sh", "-c", '
-    '"/busybox echo the real one; /busybox httpd -f -p $SAGEMAKER_BIND_TO_PORT"]\n'
+    '"/busybox echo the real one; /busybox httpd -f -h / -p $SAGEMAKER_BIND_TO_PORT"]\n'
 )
 subprocess.run(["podman", "build", "--tag", real, files], check=True)
 try:
     container = {"Image": real, "ModelDataUrl": "s3://mine/graph.tar"}
     sagemaker.create_model(ModelName="real", ExecutionRoleArn=ROLE, PrimaryContainer=container)
+    cluster("stop", "models", "--endpoint")
     cluster("deploy", "real")
 finally:
     subprocess.run(["podman", "rmi", real], check=True)
