@@ -4,8 +4,10 @@
 
 pub mod automl;
 pub mod flow;
+pub mod hub;
 mod library;
 mod sources;
+pub mod triton;
 
 use std::path::Path;
 use std::sync::OnceLock;

@@ -28,6 +28,8 @@ pub struct Dialect {
     is_like_tgi: bool,
     /// DJL can have one framing for all answers, whatever `stream` says.
     forced: Option<Option<Framing>>,
+    /// The default of `return_full_text`.
+    is_full: bool,
 }
 
 impl Dialect {
@@ -42,10 +44,11 @@ impl Dialect {
             let wrong = || format!("{name} is `{found:.80}`, expected one of {}", known.join(", "));
             choice.map(Some).ok_or_else(wrong)
         };
-        match choose("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? {
-            None => return Ok(None),
-            Some("tgi") => return Ok(Some(Self { is_tgi: true, is_like_tgi: true, forced: None })),
-            Some(_) => {}
+        let Some(format) = choose("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? else {
+            return Ok(None);
+        };
+        if format == "tgi" {
+            return Ok(Some(Self { is_tgi: true, is_like_tgi: true, forced: None, is_full: true }));
         }
         let is_like_tgi = choose("OPTION_TGI_COMPAT", &["true", "false"])? == Some("true");
         let formatter = choose("OPTION_OUTPUT_FORMATTER", &["json", "jsonlines", "sse"])?;
@@ -54,7 +57,12 @@ impl Dialect {
             "sse" => Some(Framing::Events),
             _ => None,
         });
-        Ok(Some(Self { is_tgi: false, is_like_tgi, forced }))
+        Ok(Some(Self { is_tgi: false, is_like_tgi, forced, is_full: false }))
+    }
+
+    /// For a model whose text does not continue its prompt.
+    pub(crate) fn without_prompt(self) -> Self {
+        Self { is_full: false, ..self }
     }
 
     /// Reads a request.
@@ -104,6 +112,7 @@ impl Dialect {
         let limits = [settings.count("max_new_tokens")?, settings.count("max_tokens")?];
         let tokens_default = if self.is_tgi { room } else { DJL_TOKENS_DEFAULT };
         input.max_tokens = limits.into_iter().flatten().min().unwrap_or(tokens_default);
+        input.min_tokens = settings.count("min_new_tokens")?.unwrap_or(input.min_tokens);
         input.truncate = settings.count("truncate")?;
         if let Some(name) = settings.take("adapter_id")? {
             input.adapter = Adapter::Named(name);
@@ -121,7 +130,7 @@ impl Dialect {
             dialect: self,
             prompts: prompts.clone(),
             is_list,
-            is_full: settings.take("return_full_text")?.unwrap_or(self.is_tgi),
+            is_full: settings.take("return_full_text")?.unwrap_or(self.is_full),
             is_greedy: input.temperature == Some(0.0),
             has_details,
             held: None,

@@ -113,7 +113,10 @@ def answer(stream, handler, heads):
 
 def main(stream):
     try:
-        handler = Handler(pathlib.Path.cwd())
+        kind = Handler
+        if os.environ.get("COHORT_IMAGE", "").startswith("sagemaker-tritonserver"):
+            from _cohort.serving.triton.server import Server as kind
+        handler = kind(pathlib.Path.cwd())
     except script.Unusable as error:
         print(*filter(None, [error.__cause__, f"cluster: {error}"]), sep="\n", file=sys.stderr)
         send(stream, {"error": str(error)})
@@ -128,7 +131,8 @@ def main(stream):
         sys.exit(1)
     # Otherwise requests would now and then wait while the collector visits all objects of the model and its libraries.
     gc.freeze()
-    send(stream, {"table" if handler.reads_header else "batch": int(handler.batch)})
+    kind = "embedder" if getattr(handler, "embeds", False) else "table" if handler.reads_header else "batch"
+    send(stream, {kind: int(handler.batch)})
     while heads := receive(stream):
         answer(stream, handler, heads)
 

@@ -19,6 +19,7 @@ mod content;
 mod dialect;
 mod document;
 mod edge;
+mod engine;
 mod error;
 mod example;
 mod front;
@@ -43,6 +44,7 @@ mod settings;
 mod start;
 mod texts;
 mod transform;
+mod triton;
 mod writing;
 
 pub use answer::AnswerForm;

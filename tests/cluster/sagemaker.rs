@@ -132,7 +132,7 @@ pub fn python(variable: &str) -> Option<PathBuf> {
 }
 
 /// Runs a script. The clients wait for up to a minute before they ask for the state of something.
-const IMPATIENT: &str = "
+pub const IMPATIENT: &str = "
 import runpy, sys, time
 sleep, time.sleep, sys.argv = time.sleep, lambda seconds: sleep(min(seconds, 0.5)), sys.argv[1:]
 sys.dont_write_bytecode = True
@@ -214,6 +214,16 @@ fn model_packages_are_the_versions_of_the_registry() {
 #[test]
 fn model_cards_keep_their_versions_and_are_found_and_exported() {
     check_with("COHORT_TEST_SAGEMAKER", "cards");
+}
+
+#[test]
+fn lambda_functions_are_called_and_are_cached_steps() {
+    check_with("COHORT_TEST_SAGEMAKER", "functions");
+}
+
+#[test]
+fn inference_components_share_an_endpoint_and_stop_with_it() {
+    check_with("COHORT_TEST_SAGEMAKER", "components");
 }
 
 #[test]
@@ -342,6 +352,21 @@ fn lightgbm_and_catboost_learn_classes_and_numbers() {
 #[test]
 fn automl_trains_deploys_and_is_a_step_with_the_sdk() {
     check_with("COHORT_TEST_SAGEMAKER", "automl");
+}
+
+#[test]
+fn tritons_client_and_image_serve_a_model_repository() {
+    check_with("COHORT_TEST_TRITON", "triton_models");
+}
+
+#[test]
+fn lda_ntm_and_ip_insights_learn_and_answer() {
+    check_with("COHORT_TEST_SAGEMAKER", "topics");
+}
+
+#[test]
+fn pairs_sequences_and_masks_are_learned_with_the_sdk() {
+    check_with("COHORT_TEST_SAGEMAKER", "networks");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! The worker writes an [`ExecPlan`] to its standard input, so that no secret is in a command line.
 
 mod arguments;
+pub(crate) mod build;
 mod cache;
 mod confinement;
 pub(crate) mod container;
@@ -16,6 +17,7 @@ mod network;
 mod notebook;
 mod opt_ml;
 mod python;
+mod registry;
 mod replica;
 pub(crate) mod seccomp;
 pub(crate) mod start;
@@ -36,7 +38,7 @@ use api::config::StoreSection;
 use api::protocol::environment::APART_VARIABLE;
 use api::provenance::Packages;
 use api::spec::buckets::Selection;
-use api::spec::command::GIT_SECRET;
+use api::spec::command::{BUILD_MODULE, GIT_SECRET};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -59,6 +61,7 @@ pub(crate) use python::{
     use_package_folder,
 };
 pub use python::{Filled, PythonSupport, fill_folder, python_support, requirements};
+pub(crate) use registry::OwnRegistry;
 use replica::Replica;
 pub(crate) use start::Start;
 pub(crate) use stored::StoredData;
@@ -208,6 +211,11 @@ pub enum ExecError {
         "cannot give the run a working folder of its own: {0}; with --shared-folder it needs none"
     )]
     Working(io::Error),
+    /// The host lacks what the build of an image needs.
+    #[error(
+        "cannot build an image on this host: {0}; allow user namespaces there, or choose another host with --host-label"
+    )]
+    Build(io::Error),
     /// It cannot be cut off from the network.
     #[error("network isolation: {0}")]
     Network(io::Error),
@@ -492,6 +500,9 @@ impl ExecPlan {
                 Some(variables) => environment.extend(variables),
                 None => std::process::exit(0),
             }
+        }
+        if own_module.is_some_and(|module| module.name == BUILD_MODULE) {
+            build::enter().map_err(ExecError::Build)?;
         }
         let program = argv.first().cloned().unwrap_or_default();
         let mut command = Command::new(&program);

@@ -34,7 +34,7 @@ pub use hosts::{Certs, CoordinatorArgs, Env, Invite, Join, WorkerArgs};
 pub use install::{Completions, Example, Manual};
 pub use launch::{Launch, LaunchPlace};
 pub use plan::Plan;
-pub use queue::{QuotaFlags, label};
+pub use queue::{QueueFlags, QuotaFlags, label};
 pub use replay::{ChaosReplay, ChaosSample, Costs, Scale};
 pub use resources::Resources;
 pub use run::Run;
@@ -433,6 +433,22 @@ pub struct Algorithms {
     /// Describe all algorithms in Markdown, as in docs/reference/algorithms.md.
     #[arg(long, conflicts_with = "name")]
     pub markdown: bool,
+}
+
+/// `cluster catalogue`.
+#[derive(Debug, Args)]
+pub struct Catalogue {
+    /// The entry to describe [default: list all].
+    pub id: Option<String>,
+    /// List only the entries of this task, such as text-generation.
+    #[arg(long, conflicts_with = "id")]
+    pub task: Option<String>,
+    /// List only the entries that contain these words.
+    #[arg(long, value_name = "WORDS", conflicts_with = "id")]
+    pub search: Option<String>,
+    /// Print a job file that fine-tunes the entry.
+    #[arg(long, requires = "id")]
+    pub job: bool,
 }
 
 /// The options of `cluster predict` for asynchronous endpoints.

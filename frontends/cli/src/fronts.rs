@@ -1,4 +1,4 @@
-//! What answers at the HTTP ports of the coordinators: the console, MLflow's API and SageMaker's.
+//! What answers at the HTTP ports of the coordinators: the console, MLflow's API, SageMaker's, and the registry of images.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use coordinator::task_handlers::{Spawn, TaskHandlers};
 use gateway::Fronts;
 use mlflow::MlflowOptions;
 use sagemaker::ApiOptions;
+use sagemaker::catalogue::Catalogue;
 use store::{SigningKeys, Store};
 use worker::offload::Host;
 
-use crate::error::{Context, Result};
+use crate::error::{CliError, Context, Result};
 use crate::processes::own_program;
 use crate::{api_options, task_handlers};
 
@@ -27,7 +28,10 @@ pub fn start(
     let uri = &section.uri;
     let host = Host::new(config, &config.cluster.dir, own_program()?, keys.token());
     let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
+    let catalogue =
+        Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)?;
     let options = ApiOptions {
+        catalogue: catalogue.clone(),
         keys: keys.clone(),
         instance_types: config.instance_types.clone(),
         ..api_options::of(host.clone())
@@ -50,6 +54,9 @@ pub fn start(
         store: store.clone(),
         keys: keys.clone(),
     });
+    let registry =
+        oci::RegistryOptions { client: client.clone(), store: store.clone(), keys: keys.clone() };
+    tokio::spawn(oci::sweep_forever(client.clone(), store.clone()));
     let apps_url = config.http.apps_url.trim_end_matches('/');
     let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
     let urls = [apps_url, config.openid.console_url.trim_end_matches('/')].into_iter();
@@ -61,6 +68,7 @@ pub fn start(
     let openid = config.openid.clone();
     let objects = store::objects::Objects::of(&section);
     let console = ConsoleOptions {
+        catalogue: catalogue.clone(),
         openid,
         client,
         store,
@@ -74,7 +82,14 @@ pub fn start(
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console);
     Ok((
-        Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() },
+        Fronts {
+            aws,
+            reports,
+            apps,
+            queues: catalogue.router(),
+            routed: console.merge(mlflow).merge(oci::router(registry)),
+            ..Fronts::default()
+        },
         handlers,
     ))
 }

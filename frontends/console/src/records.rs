@@ -45,11 +45,11 @@ pub(crate) const PLAIN: Look =
 /// The kinds by the stage of the work. One that is neither here nor internal is listed after them.
 const STAGES: [(&str, &[&str]); 7] = [
     ("Prepare data", &["notebook", "flow", "feature-group", "labeling"]),
-    ("Train", &["experiment", "tuning"]),
+    ("Train", &["experiment", "tuning", "image"]),
     ("Keep models", &["model", "model-group", "logged-model", "optimization"]),
     ("Serve", &["endpoint", "transform", "recommendation"]),
     ("Monitor", &["monitor", "analysis", "alarm"]),
-    ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger"]),
+    ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger", "function"]),
     ("Team", &["user", "project", "key", "bucket"]),
 ];
 /// The kinds that the cluster keeps for other records or for SageMaker's API, and those of runs, whose lists fold nothing.

@@ -9,6 +9,7 @@ use api::Address;
 use api::config::{StoreSection, TlsSection};
 use api::resources::InstanceSize;
 use api::schema::AlgorithmSchema;
+pub(crate) use api::spec::image::ACCOUNT;
 use client::ClusterClient;
 use coordinator_core::kinds::child::Sender;
 use coordinator_core::rights::Action;
@@ -17,10 +18,9 @@ use gate::Pass;
 use serde_json::Value;
 use store::{Buckets, SigningKeys, Store, StoreError};
 
+use crate::catalogue::Catalogue;
 use crate::error::Result;
 
-/// Account number in the names of resources.
-pub(crate) const ACCOUNT: &str = "000000000000";
 /// How long an answer waits for a change, if the caller would only ask again much later. Clients wait a minute for an
 /// answer.
 pub(crate) const HOLD: Duration = Duration::from_secs(45);
@@ -44,6 +44,8 @@ pub struct ApiOptions {
     pub staging: PathBuf,
     /// The instance types of cluster.toml.
     pub instance_types: BTreeMap<String, InstanceSize>,
+    /// The pretrained models.
+    pub catalogue: Catalogue,
     /// The built-in algorithms.
     pub algorithms: Arc<[AlgorithmSchema]>,
     /// Adds the files of an algorithm's model to a folder with a model of other software, if the algorithm reads that. It
@@ -185,7 +187,7 @@ pub struct TextModel {
     pub source: TextSource,
     /// The type of its matrices, such as `q8_0`; absent: their own.
     pub weights: Option<&'static str>,
-    /// An empty folder for `model.safetensors` and `model.json`.
+    /// An empty folder for `model.safetensors` and `model.json`, or for its own files if the built-in engine lacks it.
     pub to: PathBuf,
 }
 

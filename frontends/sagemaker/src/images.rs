@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use api::Name;
 use api::schema::{AlgorithmSchema, Engine};
 use api::spec::command::{CommandSpec, ImageSpec, PythonSpec};
+use api::spec::image::Reference;
 use python::Library;
 use serde::Deserialize;
 use serde_json::Value;
@@ -23,6 +24,7 @@ struct Table {
     oldest_transformers: Oldest,
     built_in: Vec<String>,
     accounts: Vec<String>,
+    triton_accounts: Vec<String>,
     libraries: Vec<String>,
     toolkits: Vec<String>,
     common: Vec<String>,
@@ -119,7 +121,13 @@ pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<()> {
 /// The module of `python/cohort` that does what an image does.
 pub(crate) fn module(image: &str) -> Option<&'static str> {
     let repository = image.rsplit('/').next()?.split([':', '@']).next()?;
-    TABLE.modules.get(repository).map(String::as_str)
+    let is_kept = Reference::parse(image).is_ok_and(|it| it.is_of_cluster() && it.digest.is_some());
+    TABLE.modules.get(repository).map(String::as_str).filter(|_| !is_kept)
+}
+
+/// Whether something of ours takes the place of an image.
+pub(crate) fn is_replaced(options: &ApiOptions, image: &str) -> bool {
+    find(image).is_some() || module(image).is_some() || schema(options, image).is_some()
 }
 
 /// The algorithm in `python/cohort/algorithms` that an image can stand for.
@@ -142,6 +150,14 @@ pub(crate) fn library(image: &str, hyperparameters: &Value) -> Option<&'static L
 
 /// The environment of an image, or `None` if it is not one of AWS's.
 pub(crate) fn find(image: &str) -> Option<Environment> {
+    if short_name(image).split(':').next() == Some(python::hub::IMAGE) && image.contains(".dkr.ecr")
+    {
+        let list = python::requirements(python::hub::TASKS).and_then(|path| python::file(&path))?;
+        return Some(Environment {
+            packages: list.lines().map(str::to_owned).collect(),
+            ..Environment::default()
+        });
+    }
     listed(image).or_else(|| {
         let packages = library_in(image)?.requirements().lines().map(str::to_owned).collect();
         Some(Environment {
@@ -149,6 +165,18 @@ pub(crate) fn find(image: &str) -> Option<Environment> {
             algorithm: Some(Algorithm::Library),
             ..Environment::default()
         })
+    })
+}
+
+/// The same for Triton's image. Users have copies of the real one, so only AWS's own name counts, and only for a model.
+pub(crate) fn triton(image: &str, folder: Option<&std::path::Path>) -> Option<Environment> {
+    let Reference { host, repository, digest, .. } = Reference::parse(image).ok()?;
+    let is_of_aws =
+        |it: &String| host.as_ref().is_some_and(|host| host.starts_with(&format!("{it}.dkr.ecr")));
+    let is_named = repository == python::triton::IMAGE && digest.is_none();
+    (is_named && TABLE.triton_accounts.iter().any(is_of_aws)).then(|| Environment {
+        packages: vec![python::triton::requirements(folder), "pip".into()],
+        ..Environment::default()
     })
 }
 
@@ -262,6 +290,7 @@ pub(crate) fn command(
             name: image.to_owned(),
             is_fresh: false,
             is_read_only: false,
+            digest: None,
         }),
         note: environment.and_then(|environment| environment.note.clone()),
         ..CommandSpec::new(name, argv)

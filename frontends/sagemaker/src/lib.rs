@@ -8,11 +8,15 @@
 
 mod buckets;
 mod built_in;
+pub mod catalogue;
 mod channels;
+mod codebuild;
 mod context;
+mod ecr;
 mod error;
 mod fingerprint;
 mod front;
+mod functions;
 mod hosting;
 mod identity;
 mod images;
@@ -90,6 +94,7 @@ kinds! {
     mod endpoints: endpoints::ENDPOINT.tagged;
     mod experiments: experiments::tagged;
     mod features: features::tagged;
+    mod inference_components: inference_components::COMPONENT.tagged;
     mod labeling: labeling::JOB.tagged;
     mod lineage;
     mod models: models::tagged;

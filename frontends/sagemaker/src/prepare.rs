@@ -3,6 +3,7 @@
 
 use api::protocol::offload::TaskError;
 use coordinator_core::kinds::child::{Child, Request};
+use coordinator_core::kinds::function::INVOKE;
 use serde_json::Value;
 
 use crate::context::{Api, ApiOptions, Caller};
@@ -23,6 +24,10 @@ pub async fn prepare(options: ApiOptions, request: Request) -> Result<Child, Tas
     let api = Api::of_sender(options, &sender).await?;
     crate::model::convert(&operation, &mut arguments);
     operations::check(&api, &operation, &mut arguments)?;
+    // A function gets its event as it was written.
+    if operation != INVOKE {
+        crate::ecr::prefer_kept(&api, &mut arguments).await?;
+    }
     Ok(child(&api, &Caller::of(sender), &operation, &arguments).await?)
 }
 
@@ -48,6 +53,7 @@ async fn child(api: &Api, caller: &Caller, operation: &str, request: &Value) -> 
         "CreateTransformJob" => {
             return Ok(Child::Record(transform::apply(api, caller, request).await?));
         }
+        INVOKE => crate::functions::invocation::step(api, caller, request).await?,
         "CreateModel" => return Ok(Child::Record(models::step(api, caller, request).await?)),
         "CreateModelPackage" => return Ok(Child::Record(registry::package(api, request).await?)),
         "CreateEndpointConfig" => {

@@ -14,8 +14,11 @@ from typing import Any
 
 from . import formats
 from .formats import CSV, JSON, NPY, Answer, Refused
+from .hub.sentences import Sentences
 from .script import Unusable, listed
 
+# Stands for no image of AWS, so its answers need not be those of one.
+IMAGE = "huggingface-hub"
 CONFIGS = ("config.json", "adapter_config.json")
 WEIGHTS = re.compile(r"(pytorch_|adapter_)?model\.(safetensors|bin)(\.index\.json)?")
 # Files of tokenizers and other processors. Without them, the library may make an empty tokenizer.
@@ -71,44 +74,86 @@ def task_of(architecture: str) -> str:
 
 def is_pipeline(model: Any) -> bool:
     kinds = type(model).__mro__
-    return any(kind.__module__ in ("transformers.pipelines.base", __name__) for kind in kinds)
+    modules = ("transformers.pipelines.base", __name__, Sentences.__module__)
+    return any(kind.__module__ in modules for kind in kinds)
+
+
+def is_trusted() -> bool:
+    """Whether the code that comes with a model may run."""
+    return os.environ.get("HF_TRUST_REMOTE_CODE", "").lower() in ("1", "true", "yes", "on")
+
+
+def options_of(name: str) -> dict[str, Any]:
+    options: dict[str, Any] = {"trust_remote_code": is_trusted()}
+    if not os.path.isdir(name):
+        options["revision"] = os.environ.get("HF_MODEL_REVISION")
+        options["token"] = os.environ.get("HF_API_TOKEN")
+    return options
+
+
+def task_in(folder: Path, config: dict[str, Any]) -> str | None:
+    """What a model's files say more exactly than its architecture."""
+    architecture = (config.get("architectures") or [""])[0]
+    if (folder / "modules.json").exists() and not architecture.endswith("Classification"):
+        return "sentence-similarity"
+    if list(config.get("task_specific_params") or ()) == ["summarization"]:
+        return "summarization"
+    is_for_images = "patch_size" in config and architecture.endswith("Model")
+    return "image-feature-extraction" if is_for_images else None
+
+
+def load_published() -> Any:
+    try:
+        return load(None)
+    except OSError as error:
+        if "gated repo" not in str(error):
+            raise
+        advice = "accept its terms on the hub, and set HF_TOKEN to a token that may read it"
+        raise Unusable(f"`{os.environ['HF_MODEL_ID']}` is gated: {advice}") from None
 
 
 def load(folder: Path | None) -> Any:
     """A pipeline for the folder, or for HF_MODEL_ID."""
+    if is_ours := os.environ.get("COHORT_IMAGE", "").startswith(IMAGE):
+        # Threads that spin would take the processors from those that pass the requests on.
+        os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     import torch
     import transformers
 
     device = "cuda:0" if torch.cuda.is_available() else "cpu"
     task = os.environ.get("HF_TASK")
-    trust = os.environ.get("HF_TRUST_REMOTE_CODE", "").lower() in ("1", "true", "yes", "on")
-    options: dict[str, Any] = {"trust_remote_code": trust}
     name = str(folder or os.environ["HF_MODEL_ID"])
-    if folder is None:
-        options["revision"] = os.environ.get("HF_MODEL_REVISION")
-        options["token"] = os.environ.get("HF_API_TOKEN")
-    elif (folder / CONFIGS[0]).exists():
-        architecture = (
-            json.loads((folder / CONFIGS[0]).read_bytes()).get("architectures") or [""]
-        )[0]
-        if not any(PROCESSOR.match(path.name) for path in folder.iterdir()):
+    options = options_of(name)
+    if folder and (folder / CONFIGS[0]).exists():
+        config = json.loads((folder / CONFIGS[0]).read_bytes())
+        architecture = (config.get("architectures") or [""])[0]
+        if is_ours:
+            task = task or task_in(folder, config)
+        if "pretrained_cfg" in config:
+            # A model of timm has no files for its processor.
+            task = task or "image-classification"
+        elif not any(PROCESSOR.match(path.name) for path in folder.iterdir()):
             return Bare(getattr(transformers, architecture).from_pretrained(name).to(device))
         task = task or task_of(architecture)
-    elif not task:
+    elif folder and not task:
         kind = json.loads((folder / CONFIGS[1]).read_bytes()).get("task_type")
         kinds = {"CAUSAL_LM": "ForCausalLM", "SEQ_CLS": "ForSequenceClassification"}
         task = task_of(kinds.get(kind, str(kind)))
     print(f"cluster: serving the task {task or 'of ' + name}", file=sys.stderr)
+    if task in ("sentence-similarity", "text-ranking"):
+        sentences = Sentences(task, name, options)
+        getattr(sentences, "ranker" if task == "text-ranking" else "embedder")
+        return sentences
     # Version 5 has no pipelines for these.
     is_gone = SEQUENCE not in transformers.pipelines.get_supported_tasks()
     if is_gone and (key := REWRITTEN.get(str(task).split("_")[0])):
         model = transformers.AutoModelForSeq2SeqLM.from_pretrained(name, **options).to(device)
-        return Rewriter(model, transformers.AutoTokenizer.from_pretrained(name, **options), key)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, **options)
+        return Rewriter(model, tokenizer, str(task), key)
     if task == ANSWERING and task not in transformers.pipelines.get_supported_tasks():
         model = transformers.AutoModelForQuestionAnswering.from_pretrained(name, **options)
-        return Answerer(
-            model.to(device), transformers.AutoTokenizer.from_pretrained(name, **options)
-        )
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, **options)
+        return Answerer(model.to(device), tokenizer)
     return transformers.pipeline(task, model=name, device=device, **options)
 
 
@@ -139,8 +184,8 @@ class Bare:
 class Rewriter:
     """Writes a text for a text, with an encoder and a decoder."""
 
-    def __init__(self, model: Any, tokenizer: Any, key: str) -> None:
-        self.model, self.tokenizer, self.key = model, tokenizer, key
+    def __init__(self, model: Any, tokenizer: Any, task: str, key: str) -> None:
+        self.model, self.tokenizer, self.task, self.key = model, tokenizer, task, key
 
     def __call__(self, inputs: Any, truncation: bool = False, **parameters: Any) -> Any:
         texts = [inputs] if isinstance(inputs, str) else inputs
@@ -155,6 +200,8 @@ class Rewriter:
 
 class Answerer:
     """Finds the answer to a question in a context."""
+
+    task = ANSWERING
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
         self.model, self.tokenizer = model, tokenizer
@@ -224,7 +271,22 @@ def decode(body: bytes, content_type: str) -> Any:
     raise Refused(415, f"content type {content_type}: expected {JSON}, {CSV}, an image or audio")
 
 
+def guard(value: Any, opens_files: bool = False) -> None:
+    """Refuses a request that would make the library run code, or open a file of this host."""
+    if isinstance(value, dict):
+        for key in value.keys() & {"custom_generate", "trust_remote_code"}:
+            raise Refused(400, f"a request cannot set `{key}`: leave it out")
+        value = list(value.values())
+    if isinstance(value, list):
+        for part in value:
+            guard(part, opens_files)
+    elif opens_files and isinstance(value, str) and os.path.exists(value.removeprefix("file://")):
+        raise Refused(400, f"found the path {value!r:.80}, expected the content of a file")
+
+
 def predict(data: Any, model: Any) -> Any:
+    readers = ("image_processor", "feature_extractor", "processor")
+    guard(data, any(getattr(model, name, None) is not None for name in readers))
     if not isinstance(data, dict):
         return model(data)
     data = dict(data)

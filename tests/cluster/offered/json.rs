@@ -42,8 +42,8 @@ const OCCASIONAL: [&str; 8] = [
     "moving_ns",
     "started_ns",
 ];
-/// Commands that print no result, and `train`, which needs large libraries: tests/cluster/train.rs checks its fields.
-const SILENT: [&str; 4] = ["coordinator", "worker", "join", "train"];
+/// Commands that print no result, and `build` and `train`, which need other programs: their own tests check their fields.
+const SILENT: [&str; 5] = ["build", "coordinator", "worker", "join", "train"];
 /// Commands that stand for another one, and so print its fields.
 const SAME: [(&str, &str); 17] = [
     ("backup-schedule delete", "delete"),
@@ -150,6 +150,8 @@ impl Fields<'_> {
 
     fn without_a_cluster(&mut self) {
         self.run("algorithms", "");
+        self.run("catalogue", "");
+        self.run("catalogue", "huggingface-textgeneration-gpt2 --job");
         self.run("example", "");
         self.run("example", "digits --output example");
         self.run("completions", "bash");

@@ -20,8 +20,13 @@ const SERVE: [&str; 8] = [
     "GET /v1/models",
     "GET /v1/models/ID",
 ];
-const COORDINATOR: [&str; 13] = [
+const COORDINATOR: [&str; 18] = [
+    "GET /catalogue.json",
     "GET /open/NAME",
+    "GET /v2/NAME/manifests/ID",
+    "PUT /v2/NAME/manifests/ID",
+    "GET /v2/NAME/blobs/ID",
+    "POST /v2/NAME/blobs/uploads/",
     "GET /ping",
     "GET /metrics",
     "GET /endpoints/NAME/ping",
@@ -88,7 +93,8 @@ const S3: [&str; 6] = [
     "DELETE /BUCKET/KEY",
 ];
 /// The operations of other services than SageMaker, whose model lists its own.
-const AWS: [(&str, &str); 7] = [
+const AWS: [(&str, &str); 9] = [
+    ("codebuild", "BatchGetBuilds CreateProject DeleteProject StartBuild"),
     ("athena", "GetQueryExecution GetQueryResults StartQueryExecution StopQueryExecution"),
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
     ("monitoring", "GetMetricData GetMetricStatistics ListMetrics"),
@@ -98,9 +104,18 @@ const AWS: [(&str, &str); 7] = [
          DescribeScalingActivities DescribeScalingPolicies DescribeScheduledActions PutScalingPolicy \
          PutScheduledAction RegisterScalableTarget",
     ),
+    (
+        "ecr",
+        "BatchDeleteImage CreateRepository DeleteRepository DescribeImages DescribeRepositories \
+         GetAuthorizationToken ListImages SetRepositoryPolicy",
+    ),
     ("sns", "CreateTopic DeleteTopic"),
     ("sts", "GetCallerIdentity"),
-    ("iam", "GetRole SimulatePrincipalPolicy"),
+    (
+        "iam",
+        "GetRole SimulatePrincipalPolicy CreateRole DeleteRole AttachRolePolicy DetachRolePolicy PutRolePolicy \
+         DeleteRolePolicy ListAttachedRolePolicies CreatePolicy DeletePolicy",
+    ),
 ];
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {

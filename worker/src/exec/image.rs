@@ -1,17 +1,19 @@
 //! The files of container images. Each host unpacks an image once.
 //!
-//! podman or docker get an image by its name. An image can also be a file: what `podman save` and `docker save` write,
-//! or an OCI image layout. Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image
-//! specification v1.2.
+//! A name means an image that the project keeps, or else one that podman or docker have on this host, or else one of a
+//! registry. An image can also be a file: what `podman save` and `docker save` write, or an OCI image layout.
+//! Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image specification v1.2.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::io::ErrorKind::{InvalidData, NotFound};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
+use api::spec::image::{ACCOUNT, Descriptor, Manifest, Platform, Reference};
 use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,11 +21,13 @@ use sha2::{Digest, Sha256};
 use tar::{Archive, EntryType};
 
 use super::cache::HostCache;
+use super::registry::{OwnRegistry, Registry, digest_of};
 use super::subprocess::run;
 use super::{ExecError, file_error};
 
 /// Programs with the same commands for images.
 const TOOLS: [&str; 2] = ["podman", "docker"];
+const NOT_KEPT: &str = "its project keeps no such image (`cluster get image` lists them)";
 /// Largest description of an image.
 const JSON_BYTES_MAX: u64 = 16 << 20;
 /// Greatest depth of nested indexes.
@@ -44,6 +48,10 @@ pub(crate) struct Image {
     pub(crate) name: String,
     /// Asks its registry for a newer one.
     pub(crate) is_fresh: bool,
+    /// That of its manifest, if its project keeps it.
+    pub(crate) digest: Option<String>,
+    /// Absent outside of a cluster.
+    pub(crate) registry: Option<OwnRegistry>,
 }
 
 /// An image on this host.
@@ -90,75 +98,99 @@ impl Image {
             let inner = error.get_ref().and_then(|inner| inner.source());
             problem(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
         };
-        let unpack = |path: &Path, folder: &Path| {
-            Blobs::open(path).and_then(|blobs| blobs.unpack(&self.name, folder)).map_err(failed)
-        };
         let always = |_: &Path| true;
-        let folder = if self.name.starts_with(['.', '/']) {
-            let path = Path::new(&self.name);
-            let config = Blobs::open(path).and_then(|blobs| blobs.find()).map_err(failed)?.config;
-            let id = api::hex(Sha256::digest(&config));
-            self.cache.hold(&id, always, |folder| unpack(path, folder))?
-        } else {
-            let (tool, id) = self.fetch().map_err(problem)?;
+        let hold = |blobs: Blobs, found: Found| {
+            let unpack = |folder: &Path| blobs.unpack(&found, &self.name, folder).map_err(failed);
+            self.cache.hold(&api::hex(Sha256::digest(&found.config)), always, unpack)
+        };
+        let of_tool = |(tool, id): (&str, String)| {
             self.cache.hold(&id, always, |folder| {
                 fs::create_dir_all(folder).map_err(file_error(folder))?;
                 let archive = folder.join("image.tar");
                 let mut save = Command::new(tool);
                 save.args(["save", "--output"]).arg(&archive).arg(&id);
-                let unpacked = run(save).map_err(problem).and_then(|()| unpack(&archive, folder));
+                run(save).map_err(problem)?;
+                let unpacked =
+                    Blobs::open(&archive).and_then(|it| it.unpack(&it.find()?, &self.name, folder));
                 let _ = fs::remove_file(&archive);
-                unpacked
-            })?
+                unpacked.map_err(failed)
+            })
+        };
+        let folder = if self.name.starts_with(['.', '/']) {
+            let blobs = Blobs::open(Path::new(&self.name)).map_err(failed)?;
+            let found = blobs.find().map_err(failed)?;
+            hold(blobs, found)?
+        } else if self.digest.is_none()
+            && let Some(here) = TOOLS.into_iter().find_map(|tool| id_in(tool, &self.name))
+            && let Some(here) = if self.is_fresh { self.pull_with_tool() } else { Some(here) }
+        {
+            of_tool(here)?
+        } else {
+            let is_kept =
+                self.digest.is_some() || self.name.starts_with(&format!("{ACCOUNT}.dkr."));
+            match self.find_in_registry(is_kept) {
+                Ok((registry, found)) => hold(Blobs::Registry(registry), found)?,
+                Err(error) if is_kept || error.kind() == InvalidData => return Err(failed(error)),
+                // They may know a mirror, or a program that has the password.
+                Err(error) => of_tool(self.pull_with_tool().ok_or_else(|| failed(error))?)?,
+            }
         };
         let path = folder.join(CONFIG);
         let text = fs::read(&path).map_err(file_error(&path))?;
         let description: Description = json(&text).map_err(failed)?;
-        let (config, hash) = (description.config.unwrap_or_default(), Sha256::digest(&text));
-        Ok(Unpacked { files: folder.join(FILES), config, id: format!("sha256:{}", api::hex(hash)) })
+        let config = description.config.unwrap_or_default();
+        Ok(Unpacked { files: folder.join(FILES), config, id: digest_of(&text) })
     }
 
-    /// The tool that has the image, and the image's id. Gets the image from its registry if necessary.
-    fn fetch(&self) -> Result<(&'static str, String), String> {
-        let id = |tool: &'static str, name: &str| {
-            let mut inspect = Command::new(tool);
-            inspect.args(["image", "inspect", "--format", "{{.Id}}", name]);
-            let found = inspect.output().ok().filter(|output| output.status.success())?;
-            let id = String::from_utf8_lossy(&found.stdout).trim().to_owned();
-            Some((tool, id.trim_start_matches("sha256:").to_owned()))
-        };
-        let here = TOOLS.into_iter().find_map(|tool| id(tool, &self.name));
-        if let Some(here) = here.filter(|_| !self.is_fresh) {
-            return Ok(here);
+    /// `is_kept`: only the cluster can have it.
+    fn find_in_registry(&self, is_kept: bool) -> io::Result<(Registry, Found)> {
+        let name = Reference::parse(&self.name).map_err(io::Error::other)?;
+        let own = self.registry.as_ref().filter(|_| self.digest.is_some());
+        if is_kept && own.is_none() {
+            return Err(io::Error::other(NOT_KEPT));
         }
-        let mut problem = None;
+        let mut registry = Registry::new(&name, own, &self.cache.0)?;
+        registry.forbidden = self.check_outside().err().filter(|_| !is_kept);
+        let first =
+            registry.manifest(self.digest.as_deref().unwrap_or(name.version()), self.is_fresh);
+        let first = first.map_err(|error| match is_kept || name.host.is_some() {
+            true => error,
+            false => io::Error::new(error.kind(), format!("{NOT_KEPT}, and {error}")),
+        });
+        let (config, layers) = choose(&first?, |digest| registry.manifest(digest, false))?;
+        let config = registry.config(&config.digest)?;
+        Ok((registry, Found { config, layers }))
+    }
+
+    fn check_outside(&self) -> Result<(), String> {
+        let remedy = "push the image to the cluster, put a registry of yours into the name, or name a file \
+                      that `podman save` or `docker save` has written";
+        let checked =
+            implied_registry(&self.name).map(|registry| api::outside::check(registry, remedy));
+        checked.unwrap_or(Ok(())).map_err(|error| error.to_string())
+    }
+
+    /// The tool that has got the image from its registry, and the image's id.
+    fn pull_with_tool(&self) -> Option<(&'static str, String)> {
+        self.check_outside().ok()?;
         let name = full_name(&self.name);
-        if let Some(registry) = implied_registry(&self.name) {
-            let remedy = "put a registry of yours into the name, load the image on this host, or name a file \
-                          that `podman save` or `docker save` has written";
-            api::outside::check(registry, remedy).map_err(|error| error.to_string())?;
-        }
-        for tool in TOOLS {
-            if Command::new(tool).arg("--version").output().is_err() {
-                continue;
-            }
+        let is_there = |tool: &&str| Command::new(tool).arg("--version").output().is_ok();
+        TOOLS.into_iter().filter(is_there).find_map(|tool| {
             eprintln!("cluster: getting the image {name} with {tool}");
             let mut pull = Command::new(tool);
             pull.args(["pull", &name]);
-            match run(pull) {
-                Ok(()) => {
-                    return id(tool, &name)
-                        .ok_or(format!("`{tool} pull` succeeded, but the image was not found"));
-                }
-                Err(last) => drop(problem.get_or_insert(last)),
-            }
-        }
-        Err(problem.unwrap_or_else(|| {
-            "install podman or docker on this host, or name a file that `podman save` or `docker save` has \
-             written"
-                .to_owned()
-        }))
+            run(pull).ok().and_then(|()| id_in(tool, &name))
+        })
     }
+}
+
+/// The tool that has an image on this host, and the image's id.
+fn id_in(tool: &'static str, name: &str) -> Option<(&'static str, String)> {
+    let mut inspect = Command::new(tool);
+    inspect.args(["image", "inspect", "--format", "{{.Id}}", name]);
+    let found = inspect.output().ok().filter(|output| output.status.success())?;
+    let id = String::from_utf8_lossy(&found.stdout).trim().to_owned();
+    Some((tool, id.trim_start_matches("sha256:").to_owned()))
 }
 
 /// The name with its registry. Without one it is Docker Hub, also for podman.
@@ -185,13 +217,18 @@ enum Blobs {
     Folder(PathBuf),
     /// Where each part is in a tar file, and its length.
     Archive(PathBuf, BTreeMap<PathBuf, (u64, u64)>),
+    /// The names are digests.
+    Registry(Registry),
 }
+
+/// The name of a layer, and its size or 0.
+type Layer = (PathBuf, u64);
 
 /// An image in `Blobs`.
 struct Found {
     config: Vec<u8>,
-    /// The names of its layers, the lowest first.
-    layers: Vec<PathBuf>,
+    /// The lowest first.
+    layers: Vec<Layer>,
 }
 
 /// What `docker save` calls the manifest.
@@ -202,32 +239,31 @@ struct DockerManifest {
     layers: Vec<PathBuf>,
 }
 
-/// An OCI index or manifest.
-#[derive(Deserialize)]
-struct Manifest {
-    /// Of an index: manifests for different platforms.
-    #[serde(default)]
-    manifests: Vec<Blob>,
-    config: Option<Blob>,
-    #[serde(default)]
-    layers: Vec<Blob>,
-}
-
-#[derive(Deserialize)]
-struct Blob {
-    digest: String,
-    platform: Option<Platform>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    architecture: String,
-}
-
-impl Blob {
-    fn path(&self) -> PathBuf {
-        Path::new("blobs").join(self.digest.replace(':', "/"))
+/// The description and the layers of the image for this host, in a manifest or an index. `read` gets a manifest by its digest.
+fn choose(
+    first: &[u8],
+    read: impl Fn(&str) -> io::Result<Vec<u8>>,
+) -> io::Result<(Descriptor, Vec<Layer>)> {
+    let mut manifest: Manifest = json(first)?;
+    for _ in 0..INDEXES_MAX {
+        if let Some(config) = manifest.config {
+            let layers = manifest.layers.into_iter().flatten();
+            return Ok((config, layers.map(|it| (it.digest.into(), it.size)).collect()));
+        }
+        let is_ours =
+            |it: &Platform| it.architecture == architecture() && ["", "linux"].contains(&&*it.os);
+        let Some(child) = manifest.children().find(|it| it.platform.as_ref().is_none_or(is_ours))
+        else {
+            break;
+        };
+        manifest = json(&read(&child.digest)?)?;
     }
+    Err(io::Error::other(format!("it contains no image for Linux on {}", architecture())))
+}
+
+/// Where an OCI image layout has a blob.
+fn path_of(digest: &str) -> PathBuf {
+    Path::new("blobs").join(digest.replace(':', "/"))
 }
 
 impl Blobs {
@@ -253,12 +289,16 @@ impl Blobs {
         Ok(Self::Archive(path.to_owned(), parts))
     }
 
-    fn part(&self, name: &Path) -> io::Result<Box<dyn Read>> {
+    fn part(&self, name: &Path, bytes: u64) -> io::Result<Box<dyn Read>> {
         let missing =
             || io::Error::other(format!("not a container image: `{}` is missing", name.display()));
         match self {
+            Self::Registry(registry) => {
+                let bytes_max = if bytes == 0 { u64::MAX } else { bytes };
+                Ok(Box::new(registry.download("blobs", &name.to_string_lossy(), bytes_max)?))
+            }
             Self::Folder(folder) => match File::open(folder.join(name)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
+                Err(error) if error.kind() == NotFound => Err(missing()),
                 opened => Ok(Box::new(opened?)),
             },
             Self::Archive(archive, parts) => {
@@ -272,7 +312,7 @@ impl Blobs {
 
     fn read(&self, name: &Path) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        self.part(name)?.take(JSON_BYTES_MAX).read_to_end(&mut text)?;
+        self.part(name, 0)?.take(JSON_BYTES_MAX).read_to_end(&mut text)?;
         Ok(text)
     }
 
@@ -281,7 +321,8 @@ impl Blobs {
             let mut images: Vec<DockerManifest> = json(&manifest)?;
             return match (images.pop(), images.len()) {
                 (Some(image), 0) => {
-                    Ok(Found { config: self.read(&image.config)?, layers: image.layers })
+                    let layers = image.layers.into_iter().map(|name| (name, 0)).collect();
+                    Ok(Found { config: self.read(&image.config)?, layers })
                 }
                 (_, others) => Err(io::Error::other(format!(
                     "the file contains {} images; save only one",
@@ -289,23 +330,13 @@ impl Blobs {
                 ))),
             };
         }
-        let mut manifest: Manifest = json(&self.read(Path::new("index.json"))?)?;
-        for _ in 0..INDEXES_MAX {
-            if let Some(config) = &manifest.config {
-                let layers = manifest.layers.iter().map(Blob::path).collect();
-                return Ok(Found { config: self.read(&config.path())?, layers });
-            }
-            let is_ours = |blob: &&Blob| {
-                blob.platform.as_ref().is_none_or(|found| found.architecture == architecture())
-            };
-            let Some(blob) = manifest.manifests.iter().find(is_ours) else { break };
-            manifest = json(&self.read(&blob.path())?)?;
-        }
-        Err(io::Error::other(format!("it contains no image for {}", architecture())))
+        let read = |digest: &str| self.read(&path_of(digest));
+        let (config, mut layers) = choose(&self.read(Path::new("index.json"))?, read)?;
+        layers.iter_mut().for_each(|(name, _)| *name = path_of(&name.to_string_lossy()));
+        Ok(Found { config: read(&config.digest)?, layers })
     }
 
-    fn unpack(&self, name: &str, folder: &Path) -> io::Result<()> {
-        let found = self.find()?;
+    fn unpack(&self, found: &Found, name: &str, folder: &Path) -> io::Result<()> {
         let description: Description = json(&found.config)?;
         if description.architecture != architecture() {
             return Err(io::Error::other(format!(
@@ -322,11 +353,15 @@ impl Blobs {
                 format!("its description lists {described} layers, but its manifest {layers}");
             return Err(io::Error::other(text));
         }
-        for ((layer, digest), number) in
+        for (((layer, bytes), digest), number) in
             found.layers.iter().zip(description.rootfs.diff_ids).zip(1..)
         {
             eprintln!("cluster: unpacking layer {number} of {layers} of the image {name}");
-            let mut layer = Hashed { inner: decompress(self.part(layer)?)?, hash: Sha256::new() };
+            let stored = self.part(layer, *bytes).map_err(|error| match self {
+                Self::Registry(_) => io::Error::other(format!("layer {number}: {error}")),
+                _ => error,
+            });
+            let mut layer = Hashed { inner: decompress(stored?)?, hash: Sha256::new() };
             add_layer(&mut layer, &files)?;
             // The hash also covers the padding after the last file.
             io::copy(&mut layer, &mut io::sink())?;
@@ -334,7 +369,7 @@ impl Blobs {
                 return Err(io::Error::other(format!("layer {number} is damaged")));
             }
         }
-        fs::write(folder.join(CONFIG), found.config)
+        fs::write(folder.join(CONFIG), &found.config)
     }
 }
 
@@ -489,7 +524,7 @@ fn remove(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == NotFound => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -71,6 +71,8 @@ kinds! {
     mod alarm: Alarm;
     mod feature_group: FeatureGroup;
     mod flow: Flow;
+    mod image: Image;
+    mod function: Function;
     mod notebook: Notebook, Lifecycle;
     mod backup: BackupSchedule;
     mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;

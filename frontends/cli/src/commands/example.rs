@@ -29,11 +29,28 @@ struct Example {
 
 /// Embeds files of the folder `$from` in `examples/`, to be written below `$to`.
 macro_rules! files {
-    ($($from:literal => $to:literal: [$($file:literal),+]),+) => {
+    ($($from:literal => $to:literal: [$($file:expr),+]),+) => {
         &[$($((
             concat!($to, $file),
             include_bytes!(concat!("../../examples/", $from, "/", $file)),
         )),+),+]
+    };
+}
+
+/// The example of a built-in algorithm whose job has its name, and whose data `fetch.py` gets.
+macro_rules! algorithm {
+    ($name:literal, $data:literal, $sample:literal, $description:literal) => {
+        Example {
+            name: $name,
+            description: $description,
+            files: files!("algorithms" => "": [concat!($name, ".toml"), "fetch.py"]),
+            next: &[
+                concat!("uv run fetch.py ", $data),
+                UP,
+                concat!("cluster submit ", $name, ".toml --follow"),
+                concat!("cluster predict ", $name, " --input data/", $data, "/", $sample),
+            ],
+        }
     };
 }
 
@@ -92,6 +109,12 @@ const EXAMPLES: &[Example] = &[
         files: files!("fashion-mnist" => "": ["README.md", "job.toml"]),
         next: &["sudo apt-get install dataset-fashion-mnist", "cluster submit --local job.toml"],
     },
+    algorithm!("lda", "review-words", "sample.csv", "find topics in reviews; needs uv"),
+    algorithm!("ntm", "review-words", "sample.csv", "find topics with a neural network; needs uv"),
+    algorithm!("ipinsights", "networks", "sample.csv", "score IP addresses; needs uv and npm"),
+    algorithm!("object2vec", "movie-pairs", "sample.jsonl", "rate films; needs uv"),
+    algorithm!("seq2seq", "sounds", "sample.jsonl", "pronounce words; needs uv"),
+    algorithm!("semantic-segmentation", "nuclei", "validation/0.png", "find cells; needs uv"),
     Example {
         name: "pytorch",
         description: "your own script on two ranks, in three ways; needs PyTorch",

@@ -34,7 +34,7 @@ const GROUPS: &[Group] = &[
             ("submit digits/job.toml --follow", "Train a model from a job file"),
             ("run -- python3 train.py", "Run your own program"),
         ],
-        others: "algorithms plan tune resume rerun checkpoints checkpoint",
+        others: "algorithms build plan tune resume rerun checkpoints checkpoint",
         example: "resume digits",
     },
     Group {
@@ -60,7 +60,7 @@ const GROUPS: &[Group] = &[
             ("endpoints", "List endpoints"),
             ("predict digits --input digits/sample.json", "Send a request to a model"),
         ],
-        others: "chat serve transform scale shadow rollback recommend",
+        others: "catalogue chat serve transform scale shadow rollback recommend",
         example: "rollback digits",
     },
     Group {

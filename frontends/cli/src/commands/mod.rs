@@ -6,7 +6,9 @@ mod algorithms;
 mod audit;
 pub mod backup;
 pub mod bench;
+mod build;
 mod capacity;
+mod catalogue;
 mod certs;
 mod chaos;
 mod check;
@@ -30,6 +32,7 @@ mod flow;
 mod get;
 mod help;
 mod identities;
+mod images;
 pub mod import;
 mod job_file;
 mod jobs;
@@ -177,6 +180,8 @@ pub enum Command {
     Plan(args::Plan),
     /// Run any command on the cluster, print its output and return its exit code.
     Run(args::Run),
+    /// Build a Dockerfile on a worker, and keep the image in the cluster.
+    Build(Box<build::Build>),
     /// Prepare a table with the steps of a flow.toml: clean, join, encode, scale and split it.
     #[command(subcommand)]
     Flow(flow::FlowCommand),
@@ -302,6 +307,8 @@ pub enum Command {
     Data(DataCommand),
     /// List the built-in algorithms, or describe one.
     Algorithms(args::Algorithms),
+    /// List the pretrained models that can be deployed and fine-tuned, or describe one.
+    Catalogue(args::Catalogue),
     /// Search the log of all changes and refusals, or verify it. Also works while the cluster is stopped.
     Audit(audit::Audit),
     /// Make the last key in the key file the one with which the store encrypts, while the cluster runs.
@@ -379,6 +386,9 @@ pub enum Command {
     Completions(args::Completions),
     /// Write the manual pages to a folder.
     Manual(args::Manual),
+    /// The program `docker` of `cluster env --docker`.
+    #[command(hide = true)]
+    Docker(build::docker::Words),
     /// One process of a command; started by a worker.
     #[command(hide = true)]
     Exec,
@@ -443,6 +453,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Plan(args) => plan::show(global, &args).await,
         Command::Resume(args) => submit::resume(global, &args).await,
         Command::Run(args) => run::run(global, &args).await,
+        Command::Build(args) => build::build(global, &args).await,
+        Command::Docker(words) => build::docker::run(global, words).await,
         Command::Flow(command) => flow::execute(global, command).await,
         Command::Trigger(command) => trigger::execute(global, command).await,
         Command::Pipeline(command) => pipeline::execute(global, command).await,
@@ -504,6 +516,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Data(DataCommand::Check(args)) => data::check(global, &args).await,
         Command::Data(DataCommand::Pack(args)) => data::pack(global, &args),
         Command::Algorithms(args) => algorithms::show(global, &args),
+        Command::Catalogue(args) => catalogue::show(global, &args).await,
         Command::Login(args) => login::login(global, args).await,
         Command::Logout => login::logout(global),
         Command::Whoami => login::whoami(global).await,

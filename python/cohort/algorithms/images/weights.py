@@ -4,46 +4,19 @@ from __future__ import annotations
 
 import json
 import os
-import tarfile
-import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import safetensors.torch
 import timm
-import torch
 from timm.models._hub import save_config_for_hf
 
-from ..job import Job
+from ..earlier import folder_of as folder_of  # noqa: PLC0414
+from ..loop import device as device  # noqa: PLC0414
 from .sources import BadData
 
 CONFIG, WEIGHTS = "config.json", "model.safetensors"
-
-
-@contextmanager
-def folder_of(job: Job) -> Iterator[Path | None]:
-    """The folder with the weights in the channel `model`, if there is one."""
-    if "model" not in job.channels:
-        yield None
-        return
-    files = job.channels["model"].files()
-    with tempfile.TemporaryDirectory() as unpacked:
-        if len(files) == 1 and files[0].name.endswith(".tar.gz"):
-            try:
-                with tarfile.open(files[0]) as archive:
-                    archive.extractall(unpacked, filter="data")
-            except (tarfile.TarError, EOFError, OSError) as error:
-                raise BadData(f"channel model: cannot unpack {files[0].name}: {error}") from None
-            files = sorted(Path(unpacked).rglob("*"))
-        configs = [path for path in files if path.name == CONFIG]
-        if len(configs) != 1:
-            raise BadData(
-                f"channel model: found {len(configs)} files named {CONFIG}, expected one beside the "
-                "weights, as in a model of this algorithm or a download of a model of timm"
-            )
-        yield configs[0].parent
 
 
 def config(folder: Path) -> dict[str, Any]:
@@ -54,7 +27,7 @@ def config(folder: Path) -> dict[str, Any]:
 
 
 def create(
-    name: str | Path, is_pretrained: bool, classes: int, size: tuple[int, int] | None
+    name: str | Path, is_pretrained: bool, classes: int, size: tuple[int, int] | None, **more: Any
 ) -> Any:
     """A network by its name in timm, its repository or its folder. `size`: width and height."""
     if isinstance(name, Path):
@@ -73,7 +46,7 @@ def create(
             origin = timm.get_pretrained_cfg(name)
             if origin and origin.url and not origin.hf_hub_id:
                 raise PermissionError(f"Cohort is offline, and its weights are at {origin.url}")
-        network = timm.create_model(source, pretrained=is_pretrained, num_classes=classes)
+        network = timm.create_model(source, pretrained=is_pretrained, num_classes=classes, **more)
     except Exception as error:  # noqa: BLE001
         # The hub, the file system and the formats of weights all have errors of their own.
         why = " ".join(f"{type(error).__name__}: {error}".split())[:300]
@@ -105,7 +78,3 @@ def save(folder: Path, whole: Any, base: Any, about: Mapping[str, Any], size: An
 
 def read(folder: Path) -> dict[str, Any]:
     return dict(safetensors.torch.load_file(folder / WEIGHTS))
-
-
-def device() -> Any:
-    return torch.device("cuda" if torch.cuda.is_available() else "cpu")

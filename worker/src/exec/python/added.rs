@@ -55,7 +55,7 @@ impl Added {
         Ok(Some(self.cache.hold(&name, |_| true, make)?.join(SITE)))
     }
 
-    /// The same with ONNX Runtime, if a model has a graph of ONNX at its top or in one of its folders.
+    /// The same with ONNX Runtime, if a model has a graph of ONNX at its top or up to two folders below, as Triton's have.
     pub(in crate::exec) fn provide_runtime(
         &self,
         model: Option<&PathBuf>,
@@ -63,7 +63,8 @@ impl Added {
     ) -> Option<PathBuf> {
         let inside =
             |it: &Path| fs::read_dir(it).into_iter().flatten().flatten().map(|it| it.path());
-        let mut paths = inside(model?).flat_map(|path| inside(&path).chain([path]));
+        let deeper = |path: PathBuf| inside(&path).chain([path]);
+        let mut paths = inside(model?).flat_map(deeper).flat_map(deeper);
         paths.find(|path| path.extension().is_some_and(|suffix| suffix == "onnx"))?;
         // The model may not need it. If it does, its import fails.
         let provided = self.provide(module::requirements("serving"), variables);

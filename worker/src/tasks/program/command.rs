@@ -11,7 +11,7 @@ use api::protocol::events::ModelFact;
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::TaskResources;
 use api::spec::command::{
-    Apart, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
+    Apart, BUILD_MODULE, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
     RANK_SOCKET_VARIABLE,
 };
 use api::{Rank, TaskId};
@@ -24,8 +24,8 @@ use super::ranks::{self, Launcher};
 use super::{Control, LAUNCHED, Offer, Program, Serving, mlflow, shell};
 use crate::exec::{
     Added, Client, Container, ExecPlan, FOLDER_VARIABLE, HostCache, Image, Kept, Module, Mpi,
-    Network, Notebook, OPT_ML, OptMl, PythonEnvironment, Start, StoredData, StoredModel, is_mpi,
-    package_folder,
+    Network, Notebook, OPT_ML, OptMl, OwnRegistry, PythonEnvironment, Start, StoredData,
+    StoredModel, is_mpi, package_folder,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
@@ -115,6 +115,10 @@ pub(super) fn program(
         app.describe(&spec.name, &identity.user, &mut environment);
     }
     let (folder, missing) = site.folder(&spec);
+    let registry = shared.access.tunnel.as_ref().map(|tunnel| OwnRegistry {
+        url: tunnel.url.clone(),
+        key: format!("{}.{}", secrets.credential_id, secrets.credential.reveal()),
+    });
     let secrets = site.secrets(&spec, secrets, client.as_ref());
     let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
     let working =
@@ -149,6 +153,7 @@ pub(super) fn program(
         to: folders.changes(task).join(ENVIRONMENT),
         cache: site.cache("environments"),
     });
+    let has_own_packages = python::hub::is_module(spec.module());
     let module = spec.module().map(|name| site.module(name));
     let notebook = spec
         .notebook()
@@ -174,24 +179,32 @@ pub(super) fn program(
     });
     let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
     let (model, models) = (model.map(|model| site.model(model)), site.models());
-    let added = model.is_some().then(|| site.added());
+    let added = (model.is_some() && !has_own_packages).then(|| site.added());
     let store = match spec.channels.is_empty() && model.is_none() && former_packages.is_none() {
         true => StoreSection::default(),
         false => Tenancy::store_for(site.tenancy, shared),
     };
-    let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
-        is_read_only,
-        start,
-        image: Image { cache: site.cache("images"), name, is_fresh },
-        changes: folders.changes(task).join("image"),
-        folders: [folders.folder(&task.workload)]
-            .into_iter()
-            .chain(python.as_ref().map(PythonEnvironment::pip_cache))
-            .chain(packages.filter(|_| python.is_some()))
-            .chain(working.iter().flat_map(Working::folders))
-            .collect(),
-        environment: environment.clone(),
+    // The replica chooses between this image and the packages. A project must not use the worker's podman.
+    let replaced = spec.environment.get(python::triton::REPLACED_VARIABLE);
+    let replaced = replaced.filter(|_| replica.is_some() && tenancy.is_none()).map(|name| {
+        ImageSpec { name: name.clone(), is_fresh: false, is_read_only: false, digest: None }
     });
+    let container =
+        spec.image.or(replaced).map(|ImageSpec { name, is_fresh, is_read_only, digest }| {
+            Container {
+                is_read_only,
+                start,
+                image: Image { cache: site.cache("images"), name, is_fresh, digest, registry },
+                changes: folders.changes(task).join("image"),
+                folders: [folders.folder(&task.workload)]
+                    .into_iter()
+                    .chain(python.as_ref().map(PythonEnvironment::pip_cache))
+                    .chain(packages.filter(|_| python.is_some()))
+                    .chain(working.iter().flat_map(Working::folders))
+                    .collect(),
+                environment: environment.clone(),
+            }
+        });
     let channels = spec.channels;
     let plan = ExecPlan {
         secrets,
@@ -402,6 +415,16 @@ impl Site<'_> {
         }
         if spec.app {
             secrets.insert(SECRET_VARIABLE.to_owned(), given.app.reveal().to_owned());
+        }
+        if spec.module() == Some(BUILD_MODULE) {
+            let project = tenancy.map_or("default", |it| it.reach.project.as_str());
+            let url = shared.access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
+            secrets.extend(crate::exec::build::variables(
+                &self.cache("builds").0.join(project),
+                &shared.folders.changes(self.task),
+                url,
+                format!("{}.{}", given.credential_id, given.credential.reveal()),
+            ));
         }
         match tenancy.zip(client) {
             Some((tenancy, client)) => tenancy.add_credentials(spec, client, shared, &mut secrets),

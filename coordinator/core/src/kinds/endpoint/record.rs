@@ -33,6 +33,9 @@ pub struct EndpointSpec {
     /// How variants are scaled, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scaling: BTreeMap<String, Scaling>,
+    /// If it is an inference component.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub component: Option<Component>,
     /// Only in a request: it keeps the specification, and changes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edit: Option<Edit>,
@@ -48,6 +51,9 @@ pub struct Deployment {
     pub config: Option<String>,
     /// The variants.
     pub variants: Vec<VariantSpec>,
+    /// Instead of them: variants for inference components.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<Pool>,
     /// The change fails unless all replicas are ready within this time. Without it, the change waits for as long as it
     /// takes, and is complete when the replicas that have found a slot are ready.
     pub limit_seconds: Option<u64>,
@@ -60,6 +66,30 @@ pub struct Deployment {
     /// Only in a request: the fewest and most replicas of variants that follow their load, by their names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, (u32, u32)>,
+}
+
+/// A variant without a model. It starts nothing.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pool {
+    /// Components choose it by this name.
+    pub name: String,
+    /// The number of instances that was asked for.
+    pub instances: u32,
+    /// A copy of a component can ask for at most this machine.
+    pub instance: Option<Instance>,
+    /// The time within which a copy must be ready, unless its component sets one.
+    pub ping_seconds: Option<u64>,
+}
+
+/// What makes an endpoint a component.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Component {
+    /// The id of its host.
+    pub host: String,
+    /// The request `CreateInferenceComponent`, with the last `Specification` that was asked for.
+    pub request: Value,
 }
 
 /// A model, and its share of the requests.

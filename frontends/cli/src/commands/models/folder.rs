@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::ExitClass;
-use api::config::StoreSection;
 use api::protocol::events::ModelFact;
 use api::spec::command::{CommandSpec, PythonSpec};
 use client::ClusterClient;
@@ -12,13 +11,13 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Files, Model};
 use serde_json::Value;
 use serve::DESCRIPTOR_FILE;
-use store::{Store, Tree, keys};
+use store::keys;
 
 use crate::args::Global;
 use crate::commands::{import, run};
 use crate::context::{Access, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
-use crate::hub::name_after;
+use crate::hub::{name_after, saved};
 
 /// MLflow's description of a model.
 const LOGGED: &str = "MLmodel";
@@ -39,12 +38,12 @@ pub(in crate::commands) fn is_path(text: &str, path: &Path) -> bool {
     path.is_file() || path.join(DESCRIPTOR_FILE).exists() || (path.exists() && !may_be_a_name)
 }
 
-/// An error if the path has a language model as other software saves it, and no script that serves it.
+/// An error if the path has a language model as other software saves it, which must first be imported.
 pub(super) fn refuse_foreign(path: &Path) -> Result<()> {
     let is_gguf = path.is_file() && path.extension().is_some_and(|it| it == "gguf");
     let whole = path.parent().filter(|_| path.is_file() && !is_gguf).unwrap_or(path);
     let is_saved = whole.join("config.json").exists() && !is_marked(whole) && !has_script(whole);
-    if !is_gguf && !is_saved {
+    if !is_gguf && (!is_saved || saved::is_for_python(whole)) {
         return Ok(());
     }
     let whole = if whole.as_os_str().is_empty() { Path::new(".") } else { whole };
@@ -64,8 +63,15 @@ fn has_script(folder: &Path) -> bool {
 
 /// Whether a folder has something that can be served.
 pub(super) fn has_model(folder: &Path) -> bool {
+    has_single_model(folder) || python::triton::is_repository(folder)
+}
+
+fn has_single_model(folder: &Path) -> bool {
     let is_model = |name: &String| ENDINGS.iter().any(|ending| name.ends_with(ending));
-    is_marked(folder) || has_script(folder) || files_in(folder).iter().any(is_model)
+    is_marked(folder)
+        || has_script(folder)
+        || files_in(folder).iter().any(is_model)
+        || saved::is_for_python(folder)
 }
 
 fn files_in(folder: &Path) -> Vec<String> {
@@ -104,8 +110,16 @@ pub(super) fn read(path: &Path) -> Result<(String, Option<CommandSpec>)> {
     let mut program = CommandSpec { sagemaker: true, ..CommandSpec::new(name, Vec::new()) };
     program.python =
         requirements(folder).map(|requirements| PythonSpec { requirements, is_fresh: false });
+    if !is_marked(folder) && !has_script(folder) && saved::is_for_python(folder) {
+        let own = python::hub::program(program.name, python::hub::writes_text(folder));
+        return Ok(("Hugging Face".into(), Some(CommandSpec { python: program.python, ..own })));
+    }
     if program.python.is_none() {
         program.shell = run::active_shell();
+    }
+    if !has_single_model(folder) && python::triton::is_repository(folder) {
+        program.environment.insert("COHORT_IMAGE".into(), python::triton::IMAGE.into());
+        return Ok(("triton".into(), Some(program)));
     }
     let marker = fs::read(folder.join(LIBRARY)).unwrap_or_default();
     let marker: Value = serde_json::from_slice(&marker).unwrap_or_default();
@@ -158,7 +172,7 @@ pub(super) async fn import(
             }
             // The paths of this machine mean nothing on others.
             program.shell.retain(|_, _| access.is_here());
-            let fact = store_files(client, &section, folder).await?;
+            let fact = import::store_files(client, &section, folder).await?;
             let fact = ModelFact { program: Some(program.into()), ..fact };
             Files { algorithm: String::new(), fact }
         }
@@ -166,18 +180,4 @@ pub(super) async fn import(
     let version = import::register_copy(client, &section, name, (files, folder)).await?;
     eprintln!("imported `{}` as `{}`", path.display(), version.id);
     Ok(version)
-}
-
-/// Copies the files of a program to the store. Within a project, the same files get the same key.
-pub(in crate::commands) async fn store_files(
-    client: &ClusterClient,
-    section: &StoreSection,
-    folder: &Path,
-) -> Result<ModelFact> {
-    let mut tree = Tree::of_folder(folder)?;
-    tree.identify(folder, "").await?;
-    let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
-    let key = keys::imported_model(&format!("{}{sha256}", client.store_prefix().await?));
-    let fact = store::import_model(&store, folder, key).await?;
-    Ok(ModelFact { sha256, ..fact })
 }
