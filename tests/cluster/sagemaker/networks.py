@@ -5,7 +5,6 @@ import itertools
 import json
 import random
 import re
-import time
 from contextlib import contextmanager
 
 import numpy
@@ -13,7 +12,7 @@ from sagemaker import image_uris
 from sagemaker.amazon.record_pb2 import Record
 from sagemaker.estimator import Estimator
 from sagemaker.serializer_utils import _write_recordio, read_records
-from support import ROLE, channel, cluster, end, put, refused, sagemaker, same, square, start
+from support import ROLE, channel, cluster, end, put, refused, sagemaker, same, square, start, until
 
 
 @contextmanager
@@ -47,11 +46,12 @@ def packed(*pairs):
 
 
 def logged(pattern):
-    while not (found := re.search(pattern, str(cluster("logs", "endless")))):
+    def find():
         job = sagemaker.describe_training_job(TrainingJobName="endless")
         assert job["TrainingJobStatus"] != "Failed", job
-        time.sleep(0.2)
-    return found[1]
+        return re.search(pattern, str(cluster("logs", "endless")))
+
+    return until(find)[1]
 
 
 random.seed(1)

@@ -99,11 +99,12 @@ impl Registry {
             cache: cache.to_owned(),
             forbidden: None,
         };
-        // As for Docker, one on this machine needs no TLS.
-        let has_no_tls = |error: io::Error| !error.to_string().contains("certificate");
+        // As for Docker, one on this machine needs no TLS. One with TLS refuses plain HTTP, so its own error is shown.
+        let answers = |it: Response| matches!(it.status().as_u16(), 200 | 401);
         if own.is_none()
             && is_loopback(&url)
-            && registry.send(&format!("{url}/v2/")).is_err_and(has_no_tls)
+            && registry.send(&format!("{url}/v2/")).is_err()
+            && registry.send(&format!("http://{host}/v2/")).is_ok_and(answers)
         {
             registry.url = format!("http://{host}");
         }
