@@ -1,0 +1,151 @@
+"""How the scripts of this folder report what they have measured.
+
+    results.ratio("reads at the leader", ours, theirs, "reads/s", peer="Feast", target=10)
+    results.figure("loading 1,000,000 rows", seconds, "s", at_most=9.8)
+    results.check("every acknowledged write is read back", not lost)
+    results.finish()
+
+Each call prints a line. Under `benches/all`, it also becomes a row of `docs/benchmarks.md`, with
+the name as its first cell.
+"""
+
+import json
+import math
+import os
+import statistics
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from typing import NoReturn
+
+# Names a file that gets each row as a line of JSON, and `END` if the script reaches `finish`.
+VARIABLE = "COHORT_BENCH_RESULTS"
+END = "null"
+
+_missed: list[str] = []
+
+
+def number(value: float) -> str:
+    """Three significant digits, and all digits before the point."""
+    value = float(value)
+    if value and abs(value) < 1e-3:
+        return f"{value:.1e}"
+    rounded = abs(float(f"{value:.3g}"))
+    digits = max(0, 2 - math.floor(math.log10(rounded))) if value else 0
+    return f"{value:,.{digits}f}"
+
+
+def spread(values: Sequence[float]) -> str:
+    """The median, and the range unless there is none. Counts have no decimals."""
+    counts = all(isinstance(value, int) for value in values)
+    low, median, high = (
+        f"{value:,.0f}" if counts else number(value)
+        for value in (min(values), statistics.median(values), max(values))
+    )
+    return median if low == high else f"{median} ({low}–{high})"
+
+
+@dataclass
+class Row:
+    """One value for each round. A row with a peer is a comparison."""
+
+    name: str
+    unit: str
+    ours: list[float]
+    peer: str = ""
+    theirs: list[float] = field(default_factory=list)
+    at_least: float | None = None
+    at_most: float | None = None
+    note: str = ""
+
+    @property
+    def values(self) -> list[float]:
+        """What the target applies to: the ratios of the rounds, or else our values."""
+        if not self.peer:
+            return self.ours
+        pairs = zip(self.ours, self.theirs, strict=True)
+        return [a / b if self.unit.endswith("/s") else b / a for a, b in pairs]
+
+    @property
+    def median(self) -> float:
+        return statistics.median(self.values)
+
+    @property
+    def met(self) -> bool:
+        return (self.at_least is None or self.median >= self.at_least) and (
+            self.at_most is None or self.median <= self.at_most
+        )
+
+    @property
+    def target(self) -> str:
+        bounds = (("≥", self.at_least), ("≤", self.at_most))
+        text = ", ".join(f"{sign} {bound:,.10g}" for sign, bound in bounds if bound is not None)
+        return text if self.met else f"{text}, missed"
+
+    def __str__(self) -> str:
+        text = f"{self.name}: {spread(self.ours)} {self.unit}".rstrip()
+        if self.peer:
+            text += f"; {self.peer}: {spread(self.theirs)}; ratio {spread(self.values)}"
+        if self.target:
+            text += f"; target {self.target}"
+        return f"{text}; {self.note}" if self.note else text
+
+
+def ratio(
+    name: str,
+    ours: Sequence[float],
+    theirs: Sequence[float],
+    unit: str,
+    *,
+    peer: str,
+    target: float | None = None,
+    note: str = "",
+) -> Row:
+    """Reports rounds that ran in turns. A unit that ends with `/s` is a rate, and any other is a
+    cost. So a ratio above 1 always favours `ours`. The median ratio must reach `target`."""
+    return _report(Row(name, unit, list(ours), peer, list(theirs), at_least=target, note=note))
+
+
+def figure(
+    name: str,
+    values: Sequence[float] | float,
+    unit: str = "",
+    *,
+    at_least: float | None = None,
+    at_most: float | None = None,
+    note: str = "",
+) -> Row:
+    """Reports one value, or one for each round. The bounds apply to the median."""
+    ours = list(values) if isinstance(values, Sequence) else [values]
+    return _report(Row(name, unit, ours, at_least=at_least, at_most=at_most, note=note))
+
+
+def check(claim: str, holds: bool) -> None:
+    """Reports whether the results are right. Unlike a missed target, a false claim keeps the
+    script's rows out of the document."""
+    print(f"{claim}: {'yes' if holds else 'NO'}", flush=True)
+    if not holds:
+        _missed.append(claim)
+        _store(json.dumps(claim))
+
+
+def finish() -> NoReturn:
+    """Ends the script, with 1 if a target was missed or a claim is false."""
+    _store(END)
+    sys.exit("missed: " + "; ".join(_missed) if _missed else 0)
+
+
+def _report(row: Row) -> Row:
+    if not row.ours or not all(map(math.isfinite, row.ours + row.theirs)):
+        raise ValueError(f"`{row.name}` needs finite values, but has {row.ours} and {row.theirs}")
+    print(row, flush=True)
+    if not row.met:
+        _missed.append(row.name)
+    _store(json.dumps(asdict(row), default=float))
+    return row
+
+
+def _store(line: str) -> None:
+    if path := os.environ.get(VARIABLE):
+        with open(path, "a") as file:
+            print(line, file=file)
