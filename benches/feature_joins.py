@@ -1,32 +1,32 @@
 #!/usr/bin/env python3
-"""A point-in-time join of `cluster features join`, beside Feast and `pandas.merge_asof`.
+"""Loads a table into a feature group. Then a point-in-time join of `cluster features join`, beside
+Feast and `pandas.merge_asof`, in turns.
 
-Each one reads Parquet files and gives the joined table. Our time is that of the whole command on
+Each one reads Parquet files and gives the joined table. Our times are those of whole commands on
 a running cluster; Feast's is that of `get_historical_features` with its default offline store, in
-a process that has imported it. Run it with a Python that has feast. Exits with 1 if our result
-is not that of pandas.
+a process that has imported it. Run it with a Python that has feast, or with `--feast ''`.
 """
 
 import argparse
 import importlib
+import json
 import os
-import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy
 import pandas
+import results
 
 FEATURES = ["a", "b", "c", "d"]
 DAYS = 7
-# No further round begins after this time.
-ROUNDS_SECONDS = 45
+LOAD_SECONDS_MAX = 9.8
 
 
 def table(seed: int, rows: int, ids: int, first_day: int) -> Any:
@@ -62,16 +62,12 @@ def feast_store(folder: Path, kind: str) -> Any:
     return store
 
 
-def measure(name: str, rounds: int, join: Callable[[], Any]) -> tuple[float, Any]:
-    seconds: list[float] = []
-    while len(seconds) < rounds and sum(seconds) < ROUNDS_SECONDS:
-        start = time.perf_counter()
-        result = join()
-        seconds.append(time.perf_counter() - start)
-    median = statistics.median(seconds)
-    spread = f"{len(seconds)} × {min(seconds):.2f} to {max(seconds):.2f}"
-    print(f"{name}: {median:.2f} s ({spread})", flush=True)
-    return median, result
+def timed(name: str, work: Callable[[], Any]) -> tuple[float, Any]:
+    start = time.perf_counter()
+    result = work()
+    seconds = time.perf_counter() - start
+    print(f"{name}: {seconds:.2f} s", flush=True)
+    return seconds, result
 
 
 def is_same(found: Any, expected: Any) -> bool:
@@ -81,15 +77,16 @@ def is_same(found: Any, expected: Any) -> bool:
     return bool(numpy.array_equal(*values, equal_nan=True))
 
 
-def compare(args: argparse.Namespace, folder: Path) -> bool:
+def compare(args: argparse.Namespace, folder: Path) -> None:
     events = table(1, args.events, args.ids, 0)
     events[FEATURES] = numpy.random.default_rng(2).normal(size=(args.events, len(FEATURES)))
     events.to_parquet(folder / "events.parquet")
     table(3, args.rows, args.ids, 1).to_parquet(folder / "rows.parquet")
 
-    def cluster(words: str) -> None:
-        command = [args.cluster, "features", *words.split()]
-        subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
+    def cluster(words: str, *more: str) -> Any:
+        command = [args.cluster, "--json", "features", *words.split(), *more]
+        done = subprocess.run(command, cwd=folder, check=True, stdout=subprocess.PIPE)
+        return json.loads(done.stdout.splitlines()[-1])
 
     def read(name: str) -> Any:
         return pandas.read_parquet(folder / f"{name}.parquet")
@@ -98,24 +95,36 @@ def compare(args: argparse.Namespace, folder: Path) -> bool:
         sides = [read(it).sort_values("event_timestamp") for it in ("rows", "events")]
         return pandas.merge_asof(sides[0], sides[1], on="event_timestamp", by="user")
 
-    create = "create users --id user --time event_timestamp --from events.parquet"
-    measure(f"loading {args.events:,} rows", 1, lambda: cluster(create))
-    join = "join rows.parquet --features users --time event_timestamp --output joined.parquet"
-    measure("the first join, with the last files of the load", 1, lambda: cluster(join))
-    ours, _ = measure("cluster features join", args.rounds, lambda: cluster(join))
-    _, expected = measure("pandas.merge_asof", args.rounds, with_pandas)
-    is_right = is_same(read("joined"), expected)
-    print(f"ours equals pandas: {is_right}", flush=True)
-    for kind in args.feast.split(","):
-        store, names = feast_store(folder, kind), [f"users:{it}" for it in FEATURES]
+    def with_feast(store: Any) -> Any:
+        names = [f"users:{it}" for it in FEATURES]
+        return store.get_historical_features(read("rows"), names).to_df()
 
-        def with_feast(store: Any = store, names: list[str] = names) -> Any:
-            return store.get_historical_features(read("rows"), names).to_df()
+    # The first command installs DuckDB.
+    cluster("sql", "SELECT 1")
+    loads, counts = [], []
+    for group in (f"users{turn}" for turn in range(args.rounds)):
+        create = f"create {group} --id user --time event_timestamp --from events.parquet"
+        loads.append(timed("load", partial(cluster, create))[0])
+        count = partial(cluster, "sql", f"SELECT count(*) AS rows FROM {group}")
+        counts.append(timed("the first query, with the last flush", count)[1]["values"]["rows"])
+    results.check("each load has all rows", set(counts) == {args.events})
+    results.figure(f"loading {args.events:,} rows", loads, "s", at_most=LOAD_SECONDS_MAX)
 
-        theirs, found = measure(f"Feast with {kind}", args.rounds, with_feast)
-        print(f"  {theirs / ours:.1f} times our time; equals pandas: {is_same(found, expected)}")
-        print(f"  it has {len(found):,} of {args.rows:,} rows", flush=True)
-    return is_right
+    join = "join rows.parquet --features users0 --time event_timestamp --output joined.parquet"
+    joins: dict[str, Callable[[], Any]] = {"ours": partial(cluster, join), "pandas": with_pandas}
+    for kind in filter(None, args.feast.split(",")):
+        joins[f"Feast with {kind}"] = partial(with_feast, feast_store(folder, kind))
+    seconds: dict[str, list[float]] = {name: [] for name in joins}
+    found = {}
+    for _ in range(args.rounds):
+        for name, work in joins.items():
+            took, found[name] = timed(name, work)
+            seconds[name].append(took)
+    results.check("the join equals that of pandas", is_same(read("joined"), found["pandas"]))
+    for peer in list(joins)[1:]:
+        note = "" if is_same(found[peer], found["pandas"]) else "its result differs"
+        name = f"joining {args.rows:,} rows to them"
+        results.ratio(name, seconds["ours"], seconds[peer], "s", peer=peer, note=note)
 
 
 def main() -> None:
@@ -132,10 +141,10 @@ def main() -> None:
         with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as up:
             try:
                 assert up.stdout and up.stdout.readline()
-                is_right = compare(args, Path(folder))
+                compare(args, Path(folder))
             finally:
                 up.terminate()
-    sys.exit(not is_right)
+    results.finish()
 
 
 if __name__ == "__main__":
