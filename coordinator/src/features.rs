@@ -1,5 +1,6 @@
 //! Brings the requests for feature groups to the leader, which has their values.
 
+mod reads;
 mod routes;
 
 use std::sync::Arc;
@@ -9,14 +10,14 @@ use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::offload::TaskError;
 use coordinator_core::kinds::feature_group::Request;
-use features::{Error, Groups, Options};
-use serde::de::DeserializeOwned;
+use features::{Error, Groups, Options, parse_request};
 use store::Store;
 use store::objects::Objects;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use self::reads::Reads;
 use crate::leader::leadership::Leadership;
 use crate::rpc::forward::Forwarder;
 
@@ -45,10 +46,13 @@ pub(crate) async fn erase(groups: Arc<Groups>, name: String) -> Result<(), TaskE
     })
 }
 
-async fn parse<T: DeserializeOwned + Send + 'static>(json: Vec<u8>) -> Result<T, Status> {
+async fn parse<T: Send + 'static>(
+    json: Vec<u8>,
+    read: fn(&[u8]) -> serde_json::Result<T>,
+) -> Result<T, Status> {
     let parsed = match json.len() > SHORT_BYTES {
-        true => store::off_runtime(move || async move { serde_json::from_slice::<T>(&json) }).await,
-        false => serde_json::from_slice(&json),
+        true => store::off_runtime(move || async move { read(&json) }).await,
+        false => read(&json),
     };
     parsed.map_err(|error| Status::invalid_argument(format!("cannot read the request: {error}")))
 }
@@ -61,7 +65,7 @@ pub(crate) async fn answer_call(
     request: pb::FeaturesRequest,
 ) -> Result<pb::ExecuteReply, Status> {
     let rights = entrance.rights(caller, "features")?;
-    let (mut group, request) = (request.group, parse::<Request>(request.json).await?);
+    let (mut group, request) = (request.group, parse(request.json, parse_request).await?);
     let name = coordinator_core::kinds::feature_group::name_of(&group);
     match rights.id_of(&entrance.raft.records(), "feature-group", name.as_str()) {
         Ok(id) if id != name.as_str() => group = id,
@@ -88,7 +92,7 @@ async fn answer(
 
 /// The way from this coordinator's HTTP port to the leader; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Access(watch::Sender<Option<Arc<Forwarder>>>);
+pub(crate) struct Access(watch::Sender<Option<Arc<Reads>>>);
 
 impl Access {
     pub(crate) fn new() -> Self {
@@ -97,23 +101,32 @@ impl Access {
 
     /// Called whenever Raft has started.
     pub(crate) fn follow(&self, forwarder: Forwarder) {
-        self.0.send_replace(Some(Arc::new(forwarder)));
+        self.0.send_replace(Some(Arc::new(Reads::new(forwarder))));
     }
 
     /// The answer as JSON.
     pub(crate) async fn ask(&self, group: &str, request: Request) -> Result<Vec<u8>, Status> {
-        let forwarder = self.0.borrow().clone();
-        let forwarder =
-            forwarder.ok_or_else(|| Status::unavailable("this coordinator is starting"))?;
-        let here = |leadership, request| answer(leadership, group, request);
-        let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
-            let request = request.map(|request| pb::FeaturesRequest {
-                group: group.to_owned(),
-                json: serde_json::to_vec(&request).unwrap_or_default(),
-            });
-            // In a box, so that the leader's own answers need no room for it.
-            Box::pin(async move { rpc.features(request).await })
-        };
-        Ok(forwarder.answer(tonic::Request::new(request), here, there).await?.into_inner().json)
+        let reads = self.0.borrow().clone();
+        let reads = reads.ok_or_else(|| Status::unavailable("this coordinator is starting"))?;
+        if let Some(shared) = reads.join(group, &request)
+            && let Ok(answer) = shared.await
+        {
+            return answer;
+        }
+        ask(&reads.forwarder, group, request).await
     }
+}
+
+/// The leader's answer to one request, as JSON.
+async fn ask(forwarder: &Forwarder, group: &str, request: Request) -> Result<Vec<u8>, Status> {
+    let here = |leadership, request| answer(leadership, group, request);
+    let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
+        let request = request.map(|request| pb::FeaturesRequest {
+            group: group.to_owned(),
+            json: serde_json::to_vec(&request).unwrap_or_default(),
+        });
+        // In a box, so that the leader's own answers need no room for it.
+        Box::pin(async move { rpc.features(request).await })
+    };
+    Ok(forwarder.answer(tonic::Request::new(request), here, there).await?.into_inner().json)
 }

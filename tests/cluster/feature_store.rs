@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::Secret;
 use api::config::ClusterConfig;
@@ -13,6 +14,7 @@ use api::protocol::command::Expected;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{FeatureGroup, name_of};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -68,14 +70,8 @@ impl Cluster {
             - 1
     }
 
-    /// Repeats a request while the answer is 503.
     fn ask(&self, node: usize, route: &str, body: Value) -> (u16, Value) {
-        let route = route.replacen(' ', &format!(" /features/{GROUP}/"), 1);
-        let headers = format!("authorization: Bearer {}\r\n", self.token);
-        let (address, body) = (format!("127.0.0.1:{}", self.http[node]), body.to_string());
-        let send = || try_http(&address, &route, &headers, body.as_bytes()).ok();
-        let (status, answer) = eventually(&route, || send().filter(|(status, _)| *status != 503));
-        (status, serde_json::from_str(&answer).expect(&answer))
+        ask(self.http[node], &self.token, route, &body)
     }
 
     fn delete_group(&self) {
@@ -86,6 +82,16 @@ impl Cluster {
         let found = || self.runtime.block_on(self.client.record::<FeatureGroup>(name.as_str()));
         eventually("its end", || matches!(found(), Err(ClientError::NotFound(_))).then_some(()));
     }
+}
+
+/// Repeats a request while the answer is 503.
+fn ask(port: u16, token: &str, route: &str, body: &Value) -> (u16, Value) {
+    let route = route.replacen(' ', &format!(" /features/{GROUP}/"), 1);
+    let headers = format!("authorization: Bearer {token}\r\n");
+    let (address, body) = (format!("127.0.0.1:{port}"), body.to_string());
+    let send = || try_http(&address, &route, &headers, body.as_bytes()).ok();
+    let (status, answer) = eventually(&route, || send().filter(|(status, _)| *status != 503));
+    (status, serde_json::from_str(&answer).expect(&answer))
 }
 
 fn record(id: i64, day: u32) -> Value {
@@ -136,6 +142,48 @@ fn every_coordinator_answers_and_a_new_leader_has_all_writes() {
     assert!(entries(&folder.join("store/features")).is_empty());
     let offline = entries(&folder.join("store/buckets/cohort/f"))[0].path();
     assert_eq!(entries(&offline.join("data/year=2024/month=01")).len(), 3);
+}
+
+#[test]
+fn reads_that_share_a_call_get_their_own_records_and_are_never_stale() {
+    const CALLERS: i64 = 6;
+    let folder = &*scratch();
+    let cluster = Cluster::start(folder, 3, "");
+    let leader = cluster.leader();
+    let (ports, token) = ([1, 2].map(|it| cluster.http[(leader + it) % 3]), &cluster.token);
+    let note = |id: i64, turn: u64| json!({ "id": id, "time": "2024-01-01T00:00:00Z", "note": turn.to_string() });
+    // Writes at one follower, and reads at the other, while others read the same record there.
+    let write_and_read = |id: i64, turn: u64| {
+        let put = json!({ "put": [note(id, turn)], "key": turn.to_string() });
+        assert_eq!(ask(ports[0], token, "PUT records", &put).0, 200);
+        let ids = json!({ "ids": [(id + 1) % CALLERS, -1, id] });
+        let found = ask(ports[1], token, "POST read", &ids).1;
+        assert_eq!(found["records"][1], Value::Null, "{found}");
+        assert_eq!(found["records"][2]["values"], note(id, turn), "{found}");
+        let (status, refused) =
+            ask(ports[1], token, &format!("GET records?id=x{id}"), &json!(null));
+        assert!(status == 400 && refused.to_string().contains(&format!("x{id}")), "{refused}");
+    };
+    // The leader is paused in the midst of the calls, and the followers elect another one.
+    let calls = AtomicU64::new(0);
+    let pid = cluster.coordinators[leader].pid();
+    std::thread::scope(|scope| {
+        for id in 0..CALLERS {
+            let (calls, write_and_read) = (&calls, &write_and_read);
+            scope.spawn(move || {
+                for turn in 0..20 {
+                    write_and_read(id, turn);
+                    if calls.fetch_add(1, Ordering::Relaxed) == 60 {
+                        nix::sys::signal::kill(pid, Signal::SIGSTOP).expect("paused");
+                    }
+                }
+            });
+        }
+    });
+    write_and_read(0, 20);
+    // It wakes up as a leader with old records.
+    cluster.coordinators[leader].signal(Signal::SIGCONT);
+    assert_eq!(cluster.ask(leader, "GET records?id=0", json!(null)).1["values"], note(0, 20));
 }
 
 #[test]

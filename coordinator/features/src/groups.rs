@@ -139,6 +139,14 @@ impl Groups {
     }
 }
 
+/// Reads a request. Not generic, so that it is compiled at the level of this crate.
+///
+/// # Errors
+/// If it is none.
+pub fn parse_request(json: &[u8]) -> serde_json::Result<Request> {
+    serde_json::from_slice(json)
+}
+
 async fn answer(group: &Group, schema: Arc<Schema>, request: Request) -> Result<String> {
     match request {
         Request::Read { ids, features } => {

@@ -2,6 +2,8 @@
 //!
 //! An object has its format, a checksum, and its content in bincode. So a change of a type here needs a new format.
 
+use std::collections::BTreeMap;
+
 use bincode::config::standard;
 use bincode::{Decode, Encode};
 use serde::Deserialize;
@@ -62,10 +64,13 @@ pub(crate) struct Change {
 /// An id, and its new [`Entry`] as [`pack`] gives it. Absent: it is removed.
 pub(crate) type Edit = (String, Option<Vec<u8>>);
 
-/// What changes do to the online store.
+/// What changes do to the online store: the last one of each id, in the order of the ids.
 pub(crate) fn edits(changes: &[Change]) -> Vec<Edit> {
     let changes = changes.iter().filter(|change| change.effect != Effect::Keep);
-    changes.map(|it| (it.id.clone(), (it.effect == Effect::Set).then(|| pack(&it.entry)))).collect()
+    let mut last = BTreeMap::new();
+    last.extend(changes.map(|it| (it.id.as_str(), it)));
+    let edit = |it: &Change| (it.id.clone(), (it.effect == Effect::Set).then(|| pack(&it.entry)));
+    last.into_values().map(edit).collect()
 }
 
 /// A digest of a request that has a key.

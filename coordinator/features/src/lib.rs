@@ -30,6 +30,6 @@ mod values;
 mod writer;
 
 pub use error::Error;
-pub use groups::Groups;
+pub use groups::{Groups, parse_request};
 pub use online::ValkeyAddress;
 pub use options::Options;

@@ -1,20 +1,25 @@
 //! What a group's record says, and the checks of requests against it. Nothing here does input or output.
 
 use std::collections::HashMap;
+use std::thread;
 
 use api::records::Desired;
 use coordinator_core::kinds::feature_group::{
     self, Deletion, Feature, FeatureGroupRecord, TTL_SECONDS_MAX, Target, Values, Writes,
 };
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
 use crate::journal::{Entry, Key};
-use crate::values::{event_ns, shown, typed};
+use crate::values::{event_ns, is_typed, shown, typed};
 
 /// The limits of SageMaker.
 const RECORD_BYTES_MAX: usize = 350 << 10;
 const ID_BYTES_MAX: usize = 2 << 10;
+/// More records than this are checked on several threads.
+const THREAD_RECORDS: usize = 2_000;
+const THREADS_MAX: usize = 4;
 
 /// One version of a group's record.
 #[derive(Debug)]
@@ -101,16 +106,29 @@ impl Schema {
                 given => *value = self.typed(name, given)?,
             }
         }
+        self.id_in(values)
+    }
+
+    fn id_in(&self, values: &Values) -> Result<String> {
         self.id(required(values, "identifier", &self.group.spec.identifier)?.clone())
     }
 
     /// A whole record whose values are typed.
     pub(crate) fn entry(&self, mut values: Values, ttl_seconds: Option<u64>) -> Result<Entry> {
         values.retain(|_, value| !value.is_null());
+        self.entry_with(&values, Box::<str>::from(text_of(&values)).into(), ttl_seconds)
+    }
+
+    /// The same if its text is known.
+    fn entry_with(
+        &self,
+        typed: &Values,
+        values: String,
+        ttl_seconds: Option<u64>,
+    ) -> Result<Entry> {
         let name = &self.group.spec.event_time;
         let event_ns =
-            event_ns(required(&values, "event time", name)?).map_err(|why| wrong(name, &why))?;
-        let values = Value::Object(values).to_string();
+            event_ns(required(typed, "event time", name)?).map_err(|why| wrong(name, &why))?;
         if values.len() > RECORD_BYTES_MAX {
             return Err(Error::Invalid(format!(
                 "the record has {} bytes: expected at most {RECORD_BYTES_MAX}",
@@ -121,21 +139,34 @@ impl Schema {
         Ok(Entry { event_ns, expires_ms: ttl_seconds.map(expires), is_deleted: false, values })
     }
 
-    pub(crate) fn check(&self, writes: Writes) -> Result<Checked> {
-        let key = writes.key.is_some().then(|| {
+    /// Also gives the record one form, so that the key of a request does not depend on spaces or the order of fields.
+    fn put(&self, given: &mut Box<RawValue>, ttl: Option<u64>) -> Result<(String, Operation)> {
+        let mut values: Values = serde_json::from_str(given.get())
+            .map_err(|error| Error::Invalid(format!("cannot read the record: {error}")))?;
+        *given = text_of(&values);
+        let fits = |(name, value): (&String, &Value)| {
+            self.feature(name).is_ok_and(|feature| is_typed(feature, value))
+        };
+        let (id, entry) = match values.iter().all(fits) {
+            true => (self.id_in(&values)?, self.entry_with(&values, given.get().to_owned(), ttl)?),
+            false => (self.type_all(&mut values)?, self.entry(values, ttl)?),
+        };
+        Ok((id, Operation::Put(entry)))
+    }
+
+    pub(crate) fn check(&self, mut writes: Writes) -> Result<Checked> {
+        self.check_options(&writes)?;
+        let spec = &self.group.spec;
+        let ttl = writes.ttl_seconds.or(spec.ttl_seconds);
+        let put = in_parallel(&mut writes.put, |given| self.put(given, ttl));
+        let key = (writes.key.is_some() && !writes.check_only).then(|| {
             let mut key = Key::default();
             let json = serde_json::to_vec(&writes).unwrap_or_default();
             blake3::Hasher::new().update(&json).finalize_xof().fill(&mut key);
             key
         });
-        self.check_options(&writes)?;
-        let Writes { put, update, delete, only, ttl_seconds, first_row, .. } = writes;
-        let spec = &self.group.spec;
-        let ttl = ttl_seconds.or(spec.ttl_seconds);
+        let Writes { update, delete, only, ttl_seconds, first_row, .. } = writes;
         let first_row = first_row.or((put.len() + update.len() + delete.len() > 1).then_some(1));
-        let put = put.into_iter().map(|mut values| -> Result<_> {
-            Ok((self.type_all(&mut values)?, Operation::Put(self.entry(values, ttl)?)))
-        });
         let update = update.into_iter().map(|mut values| -> Result<_> {
             if ttl_seconds.is_some() {
                 required(&values, "event time", &spec.event_time)?;
@@ -149,7 +180,7 @@ impl Schema {
             let marker = Entry { is_deleted: true, ..self.entry(values, ttl)? };
             Ok((id, Operation::Delete { marker, is_hard: hard }))
         });
-        let all = put.chain(update).chain(delete).enumerate();
+        let all = put.into_iter().chain(update).chain(delete).enumerate();
         let all = all.map(|(place, it)| it.map_err(|error| in_row(error, first_row, place)));
         Ok(Checked {
             operations: all.collect::<Result<_>>()?,
@@ -183,6 +214,30 @@ impl Schema {
             _ => Ok(()),
         }
     }
+}
+
+fn text_of(values: &Values) -> Box<RawValue> {
+    to_raw_value(values).expect("writing to memory cannot fail")
+}
+
+/// The results of `work` for all records, in their order.
+fn in_parallel<T: Send, R: Send>(records: &mut [T], work: impl Fn(&mut T) -> R + Sync) -> Vec<R> {
+    let each = |part: &mut [T]| Vec::from_iter(part.iter_mut().map(&work));
+    if records.len() <= THREAD_RECORDS {
+        return each(records);
+    }
+    let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+    let size = records.len().div_ceil(threads);
+    let (first, rest) = records.split_at_mut(size);
+    thread::scope(|scope| {
+        let others =
+            Vec::from_iter(rest.chunks_mut(size).map(|part| scope.spawn(move || each(part))));
+        let mut all = each(first);
+        for other in others {
+            all.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        }
+        all
+    })
 }
 
 fn wrong(feature: &str, why: &str) -> Error {

@@ -35,6 +35,16 @@ pub(crate) fn typed(feature: &Feature, value: Value) -> Result<Value, String> {
     Ok(Value::Array(elements))
 }
 
+/// Whether it is certain that [`typed`] accepts a value, and leaves it as it is.
+pub(crate) fn is_typed(feature: &Feature, value: &Value) -> bool {
+    feature.collection.is_none()
+        && match feature.kind {
+            FeatureType::String => value.is_string(),
+            FeatureType::Integer => value.is_i64(),
+            FeatureType::Float => value.is_f64(),
+        }
+}
+
 fn single(kind: FeatureType, value: Value) -> Result<Value, String> {
     let (number, expected) = match kind {
         FeatureType::String if value.is_string() => return Ok(value),
@@ -130,7 +140,9 @@ mod tests {
             (String, json!("007"), Some(json!("007"))),
             (String, json!(7), None),
         ] {
-            assert_eq!(typed(&Feature::new("f", kind), given.clone()).ok(), stored, "{given}");
+            let feature = Feature::new("f", kind);
+            assert_eq!(typed(&feature, given.clone()).ok(), stored, "{given}");
+            assert_eq!(is_typed(&feature, &given), stored.as_ref() == Some(&given), "{given}");
         }
         let many = |collection, given| {
             typed(&Feature { collection: Some(collection), ..Feature::new("f", Float) }, given).ok()

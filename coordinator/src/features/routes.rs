@@ -87,7 +87,7 @@ impl Shared {
             };
             Refused(unread.status(), text)
         })?;
-        Ok((parse(held.bytes).await?, held.share))
+        Ok((parse(held.bytes, |json| serde_json::from_slice(json)).await?, held.share))
     }
 }
 
@@ -186,8 +186,8 @@ async fn flush(
     check_trust(&request)?;
     let mut through = None;
     loop {
-        let flushed: Flushed =
-            parse(shared.access.ask(&group, Ask::Flush { through }).await?).await?;
+        let answer = shared.access.ask(&group, Ask::Flush { through }).await?;
+        let flushed: Flushed = parse(answer, |json| serde_json::from_slice(json)).await?;
         through = flushed.through;
         if through.is_none() {
             return ok(b"{}".to_vec());

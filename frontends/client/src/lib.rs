@@ -10,7 +10,7 @@ mod coordinators;
 mod cost;
 mod entry;
 mod error;
-mod features;
+pub mod features;
 mod join;
 pub mod lineage;
 mod members;

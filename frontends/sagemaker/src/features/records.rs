@@ -116,7 +116,9 @@ fn options(request: &Value) -> Result<Writes> {
 }
 
 fn put(request: &Value) -> Result<Writes> {
-    Ok(Writes { put: vec![values(&request["Record"])?], ..options(request)? })
+    let record = serde_json::value::to_raw_value(&values(&request["Record"])?);
+    let record = record.map_err(|error| ApiError::validation(error.to_string()))?;
+    Ok(Writes { put: vec![record], ..options(request)? })
 }
 
 fn values(record: &Value) -> Result<Values> {

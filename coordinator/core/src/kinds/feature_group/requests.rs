@@ -1,6 +1,7 @@
 //! What clients ask of the feature store, and its answers.
 
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 /// Largest request as JSON. It fits into one message between coordinators.
@@ -12,7 +13,7 @@ pub const READ_IDS_MAX: usize = 1_000;
 pub type Values = Map<String, Value>;
 
 /// A request for one group.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Request {
     /// The answer is [`Written`].
@@ -43,11 +44,11 @@ pub enum Request {
 }
 
 /// Changes that are made together or not at all: first `put`, then `update`, then `delete`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Writes {
-    /// Whole records. Numbers can be given as text.
-    pub put: Vec<Values>,
+    /// Whole records, as [`Values`] that only the leader parses. Numbers can be given as text.
+    pub put: Vec<Box<RawValue>>,
     /// Identifiers with the features that change. `null` removes a value.
     pub update: Vec<Values>,
     /// Records that end.

@@ -1,17 +1,15 @@
 //! `cluster features load`, `sql` and `join`: tables that go into the feature store, and that come out of it.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use api::spec::buckets::is_object;
 use api::units::Span;
 use clap::Args;
+use client::features::Batches;
 use client::offline::{SQL_BYTES_MAX, Work, named_in};
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::feature_group::{
-    FeatureGroupSpec, Target, Values, WRITES_BYTES_MAX, Writes,
-};
+use coordinator_core::kinds::feature_group::{FeatureGroupSpec, Target};
 use serde_json::{Map, Value, json};
 
 use super::shown;
@@ -130,23 +128,6 @@ pub(super) async fn load(global: &Global, args: &Load) -> Result<()> {
     write(global, &client, &args.group, &done, only).await
 }
 
-/// The next records that fit into one request, with the numbers of their rows.
-fn batch(file: &mut impl BufRead) -> Result<(Vec<u64>, Vec<Values>)> {
-    let (mut found, mut bytes, mut line) = ((Vec::new(), Vec::new()), 0, String::new());
-    while bytes < WRITES_BYTES_MAX / 2 {
-        line.clear();
-        if file.read_line(&mut line).or_internal("cannot read the records")? == 0 {
-            break;
-        }
-        bytes += line.len();
-        let (row, values): (u64, Values) =
-            serde_json::from_str(&line).or_internal("cannot read the records")?;
-        found.0.push(row);
-        found.1.push(values);
-    }
-    Ok(found)
-}
-
 /// Names the row of the table in the refusal of a batch. The records are in the order of their events.
 fn in_table(error: ClientError, rows: &[u64]) -> CliError {
     CliError::from(error).reworded(|text| {
@@ -172,21 +153,17 @@ pub(super) async fn write(
     let (mut records, mut historic) = (0, 0);
     for check_only in [true, false] {
         let file = File::open(done.file(RECORDS)).or_internal("cannot read the records")?;
-        let mut file = BufReader::new(file);
-        loop {
-            let (rows, put) = batch(&mut file)?;
-            if rows.is_empty() {
-                break;
-            }
-            let writes = Writes { put, only, check_only, first_row: Some(1), ..Writes::default() };
-            let written = client.write_features(group, writes).await.map_err(|error| {
-                in_table(error, &rows).with_hint(match check_only {
-                    true => "nothing was written".to_owned(),
-                    false => {
-                        format!("at least {records} rows were written, the oldest events first")
-                    }
-                })
-            })?;
+        let mut batches = Batches::new(file);
+        while let Some(batch) = batches.read().or_internal("cannot read the records")? {
+            let written =
+                client.write_batch(group, &batch, only, check_only).await.map_err(|error| {
+                    in_table(error, &batch.rows).with_hint(match check_only {
+                        true => "nothing was written".to_owned(),
+                        false => {
+                            format!("at least {records} rows were written, the oldest events first")
+                        }
+                    })
+                })?;
             if !check_only {
                 (records, historic) = (records + written.records, historic + written.historic);
             }
