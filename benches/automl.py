@@ -1,29 +1,31 @@
 """`cluster train` beside FLAML and AutoGluon on ten real tables: in turns, with the same time and cores.
 
     pip install 'autogluon.tabular[lightgbm,catboost,xgboost,fastai]' 'flaml[automl]' rdata pyarrow
-    python benches/automl.py CLUSTER FOLDER [--seconds 60] [--seed 0] [--only TABLE] [--tool TOOL]
+    python benches/automl.py CLUSTER FOLDER [--seconds 60] [--seed 0] [--only TABLE] [--cores N]
 
 Each tool has its defaults, and is told the metric. It trains on three quarters of the rows, and this
 script scores its predictions for the rest: by AUC, by accuracy for more than two classes, or by R².
 The peers' time begins after their imports, and Cohort's is that of the whole command. Results are kept in
-FOLDER, so a second run does only what is missing. The exit status is 1 if a target is missed.
+FOLDER, or in `--keep`, so a second run does only what is missing. The exit status is 1 if a target is missed.
 """
 
 import argparse
 import contextlib
 import json
 import os
-import statistics
+import queue
 import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import automl_tables
 import numpy
 import pandas
+import results
 from scipy.stats import rankdata
 from sklearn import metrics
 
@@ -75,7 +77,6 @@ def cohort(case: Case) -> tuple[float, float]:
     ]
     report = json.loads(run("train", case.folder / "train.csv", *options, "--json"))
     seconds = time.monotonic() - start
-    (case.folder / "report.json").write_text(json.dumps(report))
     case.rows.to_csv("rows.csv", index=False)
     answers = json.loads(run("predict", "bench", "--input", "rows.csv"))["predictions"]
     score = case.score(
@@ -115,27 +116,54 @@ def autogluon(case: Case) -> tuple[float, float]:
     return case.score(model.predict_proba(case.rows)[case.classes].to_numpy()), seconds
 
 
-TOOLS = {"cohort": cohort, "flaml": flaml, "autogluon": autogluon}
+TOOLS = {"Cohort": cohort, "FLAML": flaml, "AutoGluon": autogluon}
+METRICS = {"roc_auc": "AUC", "accuracy": "accuracy", "r2": "R²"}
 
 
-def summarize(results: dict[str, dict[str, list[float]]], seconds: int) -> bool:
-    print("\n| table | " + " | ".join(TOOLS) + " | behind the best |\n" + "|---" * 5 + "|")
-    ranks, behind = [], []
-    for table, own in results.items():
-        scores = [own[it][0] for it in TOOLS]
-        ranks.append(rankdata([-it for it in scores]))
-        behind.append(1 - scores[0] / max(scores))
-        print(f"| {table} | " + " | ".join(f"{it:.4f}" for it in scores) + f" | {behind[-1]:.1%} |")
-    means = numpy.mean(ranks, axis=0)
-    times = [[own[it][1] for own in results.values()] for it in TOOLS]
-    spreads = (f"{statistics.median(it):.0f} ({min(it):.0f}–{max(it):.0f})" for it in times)
-    print("| mean rank | " + " | ".join(f"{it:.2f}" for it in means) + " | |")
-    print("| seconds | " + " | ".join(spreads) + " | |")
-    return bool(
-        means[0] < min(means[1:])
-        and max(behind) <= BEHIND_MAX
-        and max(times[0]) <= TIME_MAX * seconds
+def kept(arguments: argparse.Namespace, table: str, tool: str) -> Path:
+    name = f"{table}-{arguments.seed}-{tool}-{arguments.seconds}s-{arguments.cores}.json"
+    return Path(arguments.keep or arguments.folder, name).resolve()
+
+
+def measure(arguments: argparse.Namespace, tables: list[str]) -> None:
+    """Each tool runs in a process of its own, and as many at once as the cores allow."""
+    cores, free = sorted(os.sched_getaffinity(0)), queue.Queue[str]()
+    for end in range(arguments.cores, len(cores) + 1, arguments.cores):
+        free.put(",".join(map(str, cores[end - arguments.cores : end])))
+
+    def run(table: str, tool: str, *options: str) -> None:
+        own = free.get()
+        try:
+            words = [*sys.argv, "--table", table, "--tool", tool, *options]
+            subprocess.run(["taskset", "-c", own, sys.executable, *words], check=True)
+        finally:
+            free.put(own)
+
+    missing = [(a, b) for a in tables for b in TOOLS if not kept(arguments, a, b).exists()]
+    if missing:
+        # The first search of a host installs its packages.
+        with tempfile.TemporaryDirectory() as folder:
+            run(tables[0], "Cohort", "--seconds=10", f"--keep={folder}")
+    with ThreadPoolExecutor(free.qsize()) as pool:
+        list(pool.map(lambda pair: run(*pair), missing))
+
+
+def summarize(arguments: argparse.Namespace, metric: dict[str, str]) -> None:
+    found = numpy.array(
+        [[json.loads(kept(arguments, a, b).read_text()) for b in TOOLS] for a in metric]
     )
+    scores, seconds = found[..., 0], found[..., 1]
+    for table, row in zip(metric, scores.tolist(), strict=True):
+        results.scores(table, METRICS[metric[table]], dict(zip(TOOLS, row, strict=True)))
+    ranks = rankdata(-scores, axis=1).mean(axis=0)
+    for name, unit, row in ("mean rank", "", ranks), ("longest run", "s", seconds.max(axis=0)):
+        results.scores(name, unit, dict(zip(TOOLS, row.round(2).tolist(), strict=True)))
+    behind = 100 * (1 - scores[:, 0] / scores.max(axis=1))
+    name = f"most behind the best, on {[*metric][behind.argmax()]}"
+    results.figure(name, behind.max(), "%", at_most=100 * BEHIND_MAX)
+    results.figure("lead in the mean rank", ranks[1:].min() - ranks[0], at_least=0)
+    used = 100 * seconds[:, 0].max() / arguments.seconds
+    results.figure(f"longest run, of {arguments.seconds} s", used, "%", at_most=100 * TIME_MAX)
 
 
 def main() -> None:
@@ -143,31 +171,27 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=Path)
     parser.add_argument("folder", type=Path)
+    parser.add_argument("--keep", type=Path, help="another folder for the results")
     parser.add_argument("--seconds", type=int, default=60)
+    parser.add_argument("--cores", type=int, default=CORES, help="of each tool")
     parser.add_argument("--seed", type=int, default=0, help="of the division of the rows")
     parser.add_argument("--only", choices=tables, action="append")
-    parser.add_argument("--tool", choices=TOOLS, help="measure only this one, in this process")
-    arguments, results = parser.parse_args(), dict[str, dict[str, list[float]]]()
-    for table in arguments.only or automl_tables.MEASURED:
-        case = Case(arguments, table)
-        for tool in [arguments.tool] if arguments.tool else TOOLS:
-            path = case.folder / f"{tool}-{case.seconds}s.json"
-            if not path.exists() and arguments.tool:
-                with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-                    path.write_text(json.dumps(TOOLS[tool](case)))
-                print(f"{table}, {tool}: {path.read_text()}", flush=True)
-            elif not path.exists():
-                own = [
-                    arguments.cluster,
-                    arguments.folder,
-                    f"--seconds={case.seconds}",
-                    f"--seed={arguments.seed}",
-                ]
-                subprocess.run(
-                    [sys.executable, __file__, *own, "--only", table, "--tool", tool], check=True
-                )
-            results.setdefault(table, {})[tool] = json.loads(path.read_text())
-    sys.exit(not arguments.tool and not summarize(results, arguments.seconds))
+    parser.add_argument("--tool", choices=TOOLS, help="run only this one, in this process")
+    parser.add_argument("--table", choices=tables, help="for --tool")
+    arguments = parser.parse_args()
+    if arguments.tool:
+        case = Case(arguments, arguments.table)
+        path = kept(arguments, arguments.table, arguments.tool)
+        with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+            path.write_text(json.dumps(TOOLS[arguments.tool](case)))
+        print(f"{arguments.table}, {arguments.tool}: {path.read_text()}", flush=True)
+        return
+    if not 1 <= arguments.cores <= CORES:
+        parser.error(f"--cores is {arguments.cores}, expected 1 to {CORES}")
+    metric = {it: Case(arguments, it).metric for it in arguments.only or automl_tables.MEASURED}
+    measure(arguments, [*metric])
+    summarize(arguments, metric)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -93,3 +93,8 @@ def fetch(folder: Path, name: str, seed: int) -> tuple[Path, str]:
         for part, file in zip(parts, ("train.csv", "test.csv"), strict=True):
             part.to_csv(found / file, index=False)
     return found, target
+
+
+if __name__ == "__main__":
+    for table in MEASURED:
+        fetch(Path(sys.argv[1]), table, seed=0)

@@ -4,6 +4,7 @@ Usage: benches/checkpoint.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--batch N
 One process of two threads on either side, the same GPT and batch, a folder as store. A stall is how long
 the call that saves holds up the step loop; the slow-down compares the same steps with and without saving.
 With --program, a PyTorch program saves through its worker and with `async_save`, by turns. That takes a minute.
+With --alone, a state is written and read without a job, by turns with a plain file.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 
+import results
 from train import HERE, gpt_job, text_file
 
 LAYERS, WIDTH, HEADS = 12, 496, 8
@@ -53,28 +55,37 @@ def program(args):
     if done.returncode != 0:
         sys.exit(f"{' '.join(command)}: {done.stdout}{done.stderr}")
     result = json.loads(next(line[line.index("{"):] for line in done.stdout.splitlines() if '{"stalls"' in line))
-    peer = statistics.median(next(iter(result["stalls"].values())))
-    print(f"{result['bytes'] / 1e6:.0f} MB, {rounds} rounds\n")
-    print("| | stall ms, median (range) | first save ms | share of `async_save`'s stall |")
-    print("|---|---|---|---|")
-    for name, stalls in result["stalls"].items():
-        median = statistics.median(stalls)
-        print(f"| {name} | {1e3 * median:.0f} ({1e3 * min(stalls):.0f} to {1e3 * max(stalls):.0f}) | "
-              f"{1e3 * stalls[0]:.0f} | {median / peer:.2f} |")
+    stalls = {name: [1e3 * stall for stall in found] for name, found in result["stalls"].items()}
+    plain, reused, *own = stalls
+    for name in own:
+        results.ratio(name, stalls[name], stalls[plain], "ms", peer="`async_save`")
+    results.ratio(own[0], stalls[own[0]], stalls[reused], "ms", peer="with a reused stager")
+
+
+def alone(args):
+    command = [args.binary, "bench", "checkpoint", "--json", "--rounds", str(args.rounds or 7)]
+    samples = json.loads(subprocess.check_output(command).splitlines()[-1])["samples"]
+    of = lambda key: [1e3 * sample[key] for sample in samples]
+    results.figure("the stall of a built-in algorithm", of("staged"), "ms", at_most=50)
+    results.ratio("writing its checkpoint", of("written"), of("written_plainly"), "ms", peer="a plain file", target=0.8)
+    results.ratio("reading it, cold cache", of("read"), of("read_plainly"), "ms", peer="a plain file", target=0.83)
 
 
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("binary")
     parser.add_argument("venv")
-    parser.add_argument("--rounds", type=int, help="default: 3, or 7 with --program")
+    parser.add_argument("--rounds", type=int, help="default: 3, or 7 with --program or --alone")
     parser.add_argument("--program", action="store_true")
+    parser.add_argument("--alone", action="store_true")
     parser.add_argument("--batch", type=int, default=8)
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--every", type=int, default=10)
     args = parser.parse_args()
     if args.program:
         return program(args)
+    if args.alone:
+        return alone(args)
     args.rounds = args.rounds or 3
     rows = {"Cohort": [], "PyTorch DCP async": []}
     with tempfile.TemporaryDirectory() as folder:
@@ -84,17 +95,14 @@ def main():
             rows["Cohort"].append(ours(args.binary, job, args))
             rows["PyTorch DCP async"].append(peer(args.venv, text, args))
             print(f"round {number} of {args.rounds}", file=sys.stderr)
-    show = lambda xs, unit: f"{statistics.median(xs):.{unit}f} ({min(xs):.{unit}f} to {max(xs):.{unit}f})"
-    print("| | state MB | step s | stall of a checkpoint ms | slower % | seconds lost per checkpoint |")
-    print("|---|---|---|---|---|---|")
+    stalls = ([1e3 * statistics.median(sample["stalls"]) for sample in samples] for samples in rows.values())
+    results.ratio("the stall of a checkpoint", *stalls, "ms", peer="`async_save`")
     for name, samples in rows.items():
-        stalls = [1e3 * stall for sample in samples for stall in sample["stalls"]]
-        slower = [100 * (sample["step_saved"] / sample["step_plain"] - 1) for sample in samples]
         lost = [(s["step_saved"] - s["step_plain"]) * args.steps / len(s["stalls"]) for s in samples]
-        print(f"| {name} | {samples[0]['bytes'] / 1e6:.0f} | {show([s['step_plain'] for s in samples], 2)} | "
-              f"{show(stalls, 0)} | {show(slower, 1)} | {show(lost, 2)} |")
+        results.figure(f"{name}: time lost for each checkpoint", lost, "s")
 
 
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
     main()
+    results.finish()

@@ -8,18 +8,17 @@ Exits with 1 if a median misses its goal. It takes about 7 seconds for each roun
 import argparse
 import json
 import os
-import statistics
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
+import results
 from serving import BODY, TRAIN
 
-DIGITS_SECONDS, PYTHON_RATIO = 0.3, 1.5
+DIGITS_SECONDS, PYTHON_RATIO = 0.3, 0.67
 IMPORTS = "import joblib, sklearn.ensemble"
 
 
@@ -29,16 +28,7 @@ def timed(action: Callable[[], object]) -> float:
     return time.perf_counter() - begun
 
 
-def show(what: str, seconds: list[float]) -> float:
-    median = statistics.median(seconds)
-    print(
-        f"{what}: median {median:.3f} s, {min(seconds):.3f} to {max(seconds):.3f} s, {len(seconds)} times",
-        flush=True,
-    )
-    return median
-
-
-def measure(at: list[str], rounds: int) -> bool:
+def measure(at: list[str], rounds: int) -> None:
     def run(*words: str) -> str:
         return subprocess.run([*at, *words], stdout=subprocess.PIPE, text=True, check=True).stdout
 
@@ -60,7 +50,8 @@ def measure(at: list[str], rounds: int) -> bool:
     run("example", "digits")
     run("submit", "digits/job.toml", "--follow", "--set", "stop.max_steps=20")
     digits = deploy("digits", Path("digits/sample.json").read_bytes(), "application/json")
-    ours = show("digits", [digits() for _ in range(rounds)])
+    seconds = [digits() for _ in range(rounds)]
+    results.figure("serverless digits, first answer", seconds, "s", at_most=DIGITS_SECONDS)
 
     Path("forest").mkdir()
     os.chdir("forest")
@@ -85,13 +76,9 @@ def measure(at: list[str], rounds: int) -> bool:
         (forest(), timed(lambda: subprocess.run([python, "-c", IMPORTS], check=True)))
         for _ in range(rounds)
     ]
-    ratio = show("scikit-learn", [turn[0] for turn in turns]) / show(
-        f"python -c '{IMPORTS}'", [turn[1] for turn in turns]
-    )
-    print(
-        f"digits: {ours:.3f} s (goal: {DIGITS_SECONDS}); scikit-learn: {ratio:.2f} times Python (goal: {PYTHON_RATIO})"
-    )
-    return ours <= DIGITS_SECONDS and ratio <= PYTHON_RATIO
+    ours, theirs = zip(*turns, strict=True)
+    name = "serverless forest, first answer"
+    results.ratio(name, ours, theirs, "s", peer="only its imports", target=PYTHON_RATIO)
 
 
 def main() -> None:
@@ -107,10 +94,10 @@ def main() -> None:
         ) as cluster:
             try:
                 assert cluster.stdout and cluster.stdout.readline()
-                is_met = measure(at, args.rounds)
+                measure(at, args.rounds)
             finally:
                 cluster.terminate()
-    sys.exit(not is_met)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -2,8 +2,7 @@
 
 Usage: benches/collective.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--transport shm|tcp|auto]
        [--ranks 2,4] [--ops …] [--sizes …]
-Prints a Markdown table of medians and ratios (Gloo / Cohort; above 1 is faster than the peer) and
-whether each meets its target. Exits with 1 if one does not.
+Run it with a Python that has NumPy. Exits with 1 if a target is missed.
 """
 
 import argparse
@@ -12,6 +11,11 @@ import os
 import statistics
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy
+import results
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 OPS = "all_reduce,reduce_scatter,all_gather,all_to_all,broadcast,barrier"
@@ -19,9 +23,11 @@ SIZES = {"shm": "4KiB,64KiB,1MiB,64MiB", "tcp": "4KiB,64KiB,1MiB,4MiB,16MiB,64Mi
 KIB, MIB = 1 << 10, 1 << 20
 # Of a barrier, and of an all-reduce up to each number of bytes: how many times faster than Gloo.
 SHM_TARGETS = {
-    2: (20, [(4 * KIB, 20), (64 * KIB, 10), (MIB, 5), (64 * MIB, 3.5)]),
+    2: (20, [(4 * KIB, 20), (64 * KIB, 10), (MIB, 5), (64 * MIB, 5)]),
     4: (20, [(MIB, 10), (64 * MIB, 3)]),
 }
+# For this case, such a percentage of the memory's bandwidth is as good as the target.
+BOUND_BY_MEMORY, SHARE = ("shm", "all_reduce", 64 * MIB, 2), 80
 # Over TCP nothing is slower than Gloo.
 TCP_TARGETS = [(4 * KIB, 10), (MIB - 1, 1), (4 * MIB, 1.5)]
 
@@ -55,21 +61,39 @@ def theirs(args, ranks, shared):
     return output([f"{args.venv}/bin/python", script, "--ranks", str(ranks), *shared])
 
 
-def time(seconds):
-    return f"{seconds * 1e6:.1f} µs" if seconds < 1e-3 else f"{seconds * 1e3:.2f} ms"
+def rewriting(size, ranks):
+    """The seconds in which each rank reads and writes a buffer once, all at the same time. No all-reduce does less."""
+    buffers = [numpy.ones(size // 4, numpy.float32) for _ in range(ranks)]
+
+    def repeat(buffer):
+        seconds = []
+        for _ in range(30):
+            begin = time.perf_counter()
+            buffer += 1
+            seconds.append(time.perf_counter() - begin)
+        return statistics.median(seconds)
+
+    with ThreadPoolExecutor(ranks) as pool:
+        return max(pool.map(repeat, buffers))
 
 
 def size_name(size):
-    return "" if size == 0 else f"{size // MIB} MiB" if size >= MIB else f"{size // KIB} KiB"
+    return "" if size == 0 else f" of {size // MIB} MiB" if size >= MIB else f" of {size // KIB} KiB"
 
 
-def judged(ratios, transport, op, size, ranks):
-    """What the target says of the median ratio, and whether it is missed."""
-    least = target(transport, op, size, ranks)
-    if least is None:
-        return "–", False
-    met = statistics.median(ratios) >= least
-    return f"≥ {least:g}×: {'met' if met else 'MISSED'}", not met
+def report(mine, peer, ranks, floors):
+    op, size, transport = mine[0]["op"], mine[0]["bytes"], mine[0]["transport"]
+    assert all(row["op"] == op for row in peer), f"{op} beside {peer[0]['op']}"
+    name, least = f"{op.replace('_', '-')}{size_name(size)}, {ranks} ranks", target(transport, op, size, ranks)
+    own, other = ([1e6 * row["median"] for row in rows] for rows in (mine, peer))
+    if (transport, op, size, ranks) != BOUND_BY_MEMORY:
+        results.ratio(name, own, other, "µs", peer="Gloo", target=least)
+        return
+    shares = [100 * floor / row["median"] for floor, row in zip(floors, mine)]
+    is_bound = statistics.median(shares) >= SHARE
+    row = results.ratio(name, own, other, "µs", peer="Gloo", target=None if is_bound else least)
+    bandwidth = 2 * size * ranks / statistics.median(floors) / 1e9
+    results.figure(f"{name}: share of {bandwidth:.0f} GB/s", shares, "%", at_least=SHARE if is_bound or not row.met else None)
 
 
 def main():
@@ -84,27 +108,16 @@ def main():
     args = parser.parse_args()
     sizes = args.sizes or SIZES["tcp" if args.transport == "tcp" else "shm"]
     shared = ["--ops", args.ops, "--sizes", sizes]
-    print(f"| operation | bytes | ranks | Cohort, {args.transport} | Gloo | ratio (spread) | target |")
-    print("|---|---|---|---|---|---|---|", flush=True)
-    any_missed = False
     for ranks in (int(text) for text in args.ranks.split(",")):
-        a, b = [], []
+        a, b, floors = [], [], []
         for _ in range(args.rounds):
             a.append(ours(args, ranks, shared))
+            floors.append(rewriting(*BOUND_BY_MEMORY[2:]))
             b.append(theirs(args, ranks, shared))
         # Both measure the same cases in the same order; what does not divide is cut off differently.
         for mine, peer in zip(zip(*a), zip(*b)):
-            op, size = mine[0]["op"], mine[0]["bytes"]
-            assert all(row["op"] == op for row in peer), f"{op} beside {peer[0]['op']}"
-            ratios = [y["median"] / x["median"] for x, y in zip(mine, peer)]
-            middle = lambda values: time(statistics.median(values))
-            transport = mine[0]["transport"]
-            verdict, missed = judged(ratios, transport, op, size, ranks)
-            any_missed |= missed
-            print(f"| {op} | {size_name(size)} | {ranks} | {middle(x['median'] for x in mine)} "
-                  f"| {middle(y['median'] for y in peer)} | **{statistics.median(ratios):.1f}** "
-                  f"({min(ratios):.1f}–{max(ratios):.1f}) | {verdict} |", flush=True)
-    sys.exit(1 if any_missed else 0)
+            report(mine, peer, ranks, floors)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@
 # ///
 """How soon the console's pages appear in Chromium, in a cluster with many runs.
 
-Usage: uv run benches/console.py CLUSTER [--runs 10000] [--rounds 9] [--log-megabytes 1000] [--chromium /usr/bin/chromium]
+Usage: uv run benches/console.py CLUSTER [--runs 10000] [--rounds 9] [--log-megabytes 1000] [--chromium PATH]
 
 The runs are logged through MLflow's routes, with 10 parameters and 5 metrics each. The 50 that are compared have 1,000 points
 in each metric. A time goes from the start of the navigation to the first frame after the content is there, by the page's own
@@ -15,15 +15,18 @@ import argparse
 import json
 import os
 import random
+import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from urllib.parse import urlencode
 
+import results
 from logs import PROGRAM as LOUD_PROGRAM
 from playwright.sync_api import Page, sync_playwright
-from tracking import BEGIN_MS, Server, cluster, fill, spread
+from tracking import BEGIN_MS, Server, cluster, fill
 
 COMPARED = 50
 METRICS = ("loss", "accuracy", "m0", "m1", "m2")
@@ -88,7 +91,7 @@ def add_log(words: list[str], megabytes: int) -> int:
     return lines
 
 
-def measure(page: Page, address: str, selector: str, rounds: int) -> str:
+def measure(page: Page, title: str, address: str, selector: str, rounds: int) -> None:
     """The milliseconds until the page has an element that fits the selector, and those that its HTML takes to arrive."""
     times, waits = [], []
     for _ in range(rounds + 1):
@@ -99,7 +102,7 @@ def measure(page: Page, address: str, selector: str, rounds: int) -> str:
         page.wait_for_selector(selector, state="attached")
         times.append(float(page.evaluate("appeared")))
         waits.append(float(page.evaluate(WAIT)))
-    return f"{spread(times[1:])} | {spread(waits[1:])}"
+    results.figure(title, times[1:], "ms", note=f"{statistics.median(waits[1:]):.0f} ms")
 
 
 def main() -> None:
@@ -110,7 +113,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=10_000, help="at least 500")
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--log-megabytes", type=int, default=1_000)
-    parser.add_argument("--chromium", default="/usr/bin/chromium")
+    parser.add_argument("--chromium", default=shutil.which("chromium"))
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name, cluster(args.cluster, Path(name)) as server:
         words = [args.cluster, "--dir", f"{name}/cluster"]
@@ -126,7 +129,7 @@ def main() -> None:
         last, middle = f"1.0.{lines - 1}", f"1.0.{lines // 2}"
         # A title, a path, and the selector of the content.
         pages = [
-            ("a page without data, for comparison", "records", ".tile"),
+            ("a page without data", "records", ".tile"),
             (f"table of {args.runs:,} runs", "runs", TABLE),
             ("the same, filtered and sorted by a metric", f"runs?{urlencode(best)}", TABLE),
             (f"comparison of {COMPARED} runs, with its charts", compare, CHARTS),
@@ -145,10 +148,9 @@ def main() -> None:
             )
             page.goto(console["link"])
             page.add_init_script(STOPWATCH)
-            print("| page | ms, median (range) | of these, the server |\n|---|---|---|")
             for title, path, selector in pages:
-                times = measure(page, console["url"] + path, selector, args.rounds)
-                print(f"| {title} | {times} |", flush=True)
+                measure(page, title, console["url"] + path, selector, args.rounds)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 Usage: benches/data.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--images N]
 The virtual environment needs torchvision, pandas, pyarrow and pillow beside PyTorch.
 Cohort's time is that of the whole command `cluster data check`, start and decoding included; the
-peers' begins after their imports. Prints a Markdown table; a ratio above 1 is faster than the peer.
+peers' begins after their imports.
 """
 
 import argparse
@@ -14,6 +14,8 @@ import subprocess
 import sys
 import tempfile
 import time
+
+import results
 
 os.environ.setdefault("COHORT_OFFLINE", "1")
 
@@ -94,21 +96,18 @@ def main():
         maker.start()
         maker.join()
         print(f"{args.images} images of 28x28, {threads} threads or worker processes each\n")
-        print("| data | peer | Cohort s | peer s | ratio (spread) | memory MB, Cohort / peer |")
-        print("|---|---|---|---|---|---|")
         for name, peer, script, path in [
-            ("class folders of PNG", "ImageFolder + DataLoader", FOLDER, "images"),
-            ("CSV", "pandas.read_csv", CSV, "images.csv"),
-            ("Parquet", "pandas.read_parquet", PARQUET, "images.parquet"),
+            ("PNG", "torchvision", FOLDER, "images"),
+            ("CSV", "pandas", CSV, "images.csv"),
+            ("Parquet", "pandas", PARQUET, "images.parquet"),
         ]:
             path = os.path.join(folder, path)
             rounds = [(ours(args.binary, path, args.images), theirs(python, script, path, args.images, threads))
                       for _ in range(args.rounds + 1)][1:]
-            own, other = (statistics.median(r[side][0] for r in rounds) for side in (0, 1))
-            ratios = [r[1][0] / r[0][0] for r in rounds]
+            seconds = ([r[side][0] for r in rounds] for side in (0, 1))
             memory = [statistics.median(r[side][1] for r in rounds) for side in (0, 1)]
-            print(f"| {name} | {peer} | {own:.2f} | {other:.2f} | **{statistics.median(ratios):.2f}** "
-                  f"({min(ratios):.2f}–{max(ratios):.2f}) | {memory[0]:.0f} / {memory[1]:.0f} |", flush=True)
+            results.ratio(f"loading images from {name}", *seconds, "s", peer=peer, note="{:.0f}/{:.0f} MiB".format(*memory))
+    results.finish()
 
 
 main()

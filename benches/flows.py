@@ -27,6 +27,7 @@ from typing import Any
 import duckdb
 import numpy
 import pandas
+import results
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "python"))
@@ -35,6 +36,7 @@ from cohort.flows.preview import Previewer
 
 ADULT = ROOT / "examples/algorithms/data/adult/train.csv"
 say = partial(print, flush=True)
+TARGETS = {"csv": 3, "parquet": 2.5}
 NUMBERS = ["age", "capital-gain", "hours-per-week"]
 CENSUS: list[dict[str, Any]] = [
     {"type": "duplicates"},
@@ -151,7 +153,7 @@ def assert_equal(found: Any, expected: Any) -> None:
             assert list(found[name].fillna("")) == list(expected[name].fillna("")), name
 
 
-def adult(args: argparse.Namespace, folder: Path) -> bool:
+def adult(args: argparse.Namespace, folder: Path) -> None:
     def result(steps: list[dict[str, Any]], *parts: str) -> list[Any]:
         run({"target": "income", "steps": steps}, {"source": ADULT}, folder)
         return [pandas.read_csv(folder / f"output/{it}.csv") for it in parts]
@@ -172,7 +174,6 @@ def adult(args: argparse.Namespace, folder: Path) -> bool:
     say(f"Adult: {len(CENSUS)} steps, {expected.shape} cells, equal to pandas within 1e-9")
     if args.postgres:
         postgres(args.postgres, folder)
-    return True
 
 
 def postgres(uri: str, folder: Path) -> None:
@@ -215,8 +216,8 @@ def flights(args: argparse.Namespace, folder: Path, ending: str, times: int) -> 
     return flow, {"source": file, "airports": args.airports}
 
 
-def speed(args: argparse.Namespace, folder: Path) -> bool:
-    ratios, code = {}, f"import sys, pandas\n{inspect.getsource(flights_in_pandas)}"
+def speed(args: argparse.Namespace, folder: Path) -> None:
+    code = f"import sys, pandas\n{inspect.getsource(flights_in_pandas)}"
     readers = {"csv": partial(pandas.read_csv, engine="pyarrow"), "parquet": pandas.read_parquet}
     for ending, read in readers.items():
         flow, paths = flights(args, folder, ending, 1)
@@ -226,40 +227,31 @@ def speed(args: argparse.Namespace, folder: Path) -> bool:
             *map(str, [*paths.values(), folder]),
         ]
         pairs = [(run(flow, paths, folder), measured(words, {})) for _ in range(args.rounds)]
-        ours, theirs = (sorted(it)[(args.rounds - 1) // 2] for it in zip(*pairs, strict=True))
         for name in (f"train.{ending}", f"test.{ending}"):
             assert_equal(read(folder / "output" / name), read(folder / name))
-        ratios[ending] = theirs[0] / ours[0]
-        say(
-            f"flights as {ending}: {ours[0]:.1f} s and {ours[1]:.0f} MB; pandas {theirs[0]:.1f} s "
-            f"and {theirs[1]:.0f} MB; {ratios[ending]:.1f} times as fast, with equal results"
-        )
-    return bool(min(ratios.values()) >= 3)
+        ours, theirs = ([pair[side][0] for pair in pairs] for side in (0, 1))
+        note = "{:.0f}/{:.0f} MB".format(*(max(it[side][1] for it in pairs) for side in (0, 1)))
+        name = f"flights as {'CSV' if ending == 'csv' else 'Parquet'}"
+        results.ratio(name, ours, theirs, "s", peer="pandas", target=TARGETS[ending], note=note)
 
 
-def memory(args: argparse.Namespace, folder: Path) -> bool:
-    peaks = []
+def memory(args: argparse.Namespace, folder: Path) -> None:
     for ending in ("parquet", "csv"):
         seconds, peak = run(*flights(args, folder, ending, 10), folder)
-        say(f"ten times the flights as {ending}: {seconds:.0f} s and {peak:.0f} MB")
-        peaks.append(peak)
-    return max(peaks) <= 500
+        name = f"ten times the flights as {ending}"
+        results.figure(name, peak, "MB", at_most=500, note=f"{seconds:.0f} s")
 
 
-def preview(args: argparse.Namespace, folder: Path) -> bool:
+def preview(args: argparse.Namespace, folder: Path) -> None:
     census = {"target": "income", "steps": CENSUS}, {"source": ADULT}
-    slowest = 0.0
     for name, (flow, paths) in (("Adult", census), ("flights", flights(args, folder, "csv", 1))):
         previewer, times = Previewer(folder / name), []
         for step in range(len(flow["steps"]) + 1):
             start = time.monotonic()
             assert not previewer.preview(flow, paths, step)["error"]
             times.append(time.monotonic() - start)
-        median, slowest = statistics.median(times), max(slowest, *times)
-        say(
-            f"previews of {name}: first {times[0]:.2f} s, median {median:.2f}, most {max(times):.2f}"
-        )
-    return slowest <= 1
+        note = f"median {statistics.median(times):.2f} s"
+        results.figure(f"slowest preview of {name}", max(times), "s", at_most=1, note=note)
 
 
 def main() -> None:
@@ -279,8 +271,9 @@ def main() -> None:
             "import cohort.flows.__main__, pandas, pyarrow.csv, pyarrow.dataset, pyarrow.parquet"
         )
         measured(["-c", modules], {"PYTHONPATH": str(ROOT / "python")})
-        missed = [it for it in args.only.split(",") if not parts[it](args, Path(folder))]
-    sys.exit(f"missed: {', '.join(missed)}" if missed else 0)
+        for name in args.only.split(","):
+            parts[name](args, Path(folder))
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -17,7 +17,8 @@ from functools import partial
 from pathlib import Path
 
 from kills import ranks_of
-from llama import Server, completion, run, spread, started, timed
+from llama import Server, completion, run, started, timed
+from results import spread
 from train import ours, text_file
 
 JOB = """name = "gpt2"
@@ -70,10 +71,10 @@ def in_turns(label: str, sides: dict[str, Callable[[], float]], rounds: int) -> 
                     rates[name].append(sides[name]())
                     print(f"{label}: {name}, {rates[name][-1]:.0f} tokens/s", file=sys.stderr)
     own = rates.pop("Cohort")
-    cells = [label, spread(own, 0)]
+    cells = [label, spread(own)]
     for other in rates.values():
         ratios = [a / b for a, b in zip(own, other, strict=False)]
-        cells += [spread(other, 0), spread(ratios, 2)] if other else ["not run", ""]
+        cells += [spread(other), spread(ratios)] if other else ["not run", ""]
     return f"| {' | '.join(cells)} |"
 
 

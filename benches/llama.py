@@ -30,6 +30,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import results
+
 ROOT = Path(__file__).resolve().parent.parent
 # Requests at once, and the tokens that each may have.
 SLOTS, CONTEXT = 8, 512
@@ -79,12 +81,6 @@ class Server:
 
     def peak_mib(self) -> float:
         return int(find(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.pid}/status").read_text())) / 1024
-
-    def code_mib(self) -> float:
-        """The resident pages of the program and its libraries, which all their processes share."""
-        maps = Path(f"/proc/{self.pid}/smaps").read_text()
-        sizes = re.findall(r" r-xp .*\n(?:.*\n)*?Rss:\s*(\d+)", maps)
-        return sum(map(int, sizes)) / 1024
 
 
 def find(pattern: str, text: str) -> str:
@@ -194,7 +190,7 @@ def turn(server: Server, prompt: Callable[[int], list[int]], tokens: int) -> dic
     found = {
         "one conversation, tokens/s": tokens / timed(lambda: server.complete(prompt(SHORT), tokens))
     }
-    found["prompts, tokens/s"] = LONG / timed(lambda: server.complete(prompt(LONG), 1))
+    found["long prompt, tokens/s"] = LONG / timed(lambda: server.complete(prompt(LONG), 1))
     with ThreadPoolExecutor(SLOTS) as pool:
         prompts = [prompt(SHORT) for _ in range(SLOTS)]
         seconds = timed(lambda: list(pool.map(server.complete, prompts, [tokens] * SLOTS)))
@@ -203,7 +199,7 @@ def turn(server: Server, prompt: Callable[[int], list[int]], tokens: int) -> dic
         for _ in range(SLOTS - 1):
             body = completion(prompt(SHORT), CONTEXT - 2 * SHORT) | {"stream": True}
             load.enter_context(server.open("/v1/completions", body)).readline()
-        found["first token beside seven, ms"] = 1000 * timed(
+        found["first token under load, ms"] = 1000 * timed(
             lambda: server.complete(prompt(LATE), 1)
         )
     # The seven must have ended before the other server's turn.
@@ -235,17 +231,10 @@ def prompts_of(text: list[int]) -> Callable[[int], list[int]]:
     return lambda length: text[next(starts) :][:length]
 
 
-def spread(values: list[float], digits: int) -> str:
-    return f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f}–{max(values):.{digits}f})"
-
-
 def speed(args: argparse.Namespace) -> None:
     rounds, tokens = (1, 32) if args.quick else (args.rounds, 128)
     check_instructions(args)
     limit = bandwidth(args.threads)
-    print(
-        f"{args.threads} threads read {limit / 1e9:.1f} GB/s; median (least–most) of {rounds} rounds"
-    )
     for model in args.models:
         with ours(args, model) as own, theirs(args, model) as peer:
             text = peer.tokens((ROOT / "LICENSE-APACHE").read_text())
@@ -258,27 +247,21 @@ def speed(args: argparse.Namespace) -> None:
                 for server, prompt, turns in sides[:: -1 if number % 2 else 1]:
                     turns.append(turn(server, prompt, tokens))
             stolen = (stolen_seconds() - stolen) / (time.perf_counter() - began) / args.threads
-            memory = [(it.peak_mib(), it.code_mib()) for it in (own, peer)]
+            memory = [it.peak_mib() for it in (own, peer)]
             weights = peer.ask("/v1/models")["data"][0]["meta"]["size"]
-        print(f"\n{model.name:30} {'cluster':>20} {'llama.cpp':>20} {'ratio':>20}")
-        figures = {
-            name: [[it[name] for it in turns] for *_, turns in sides] for name in sides[0][2][0]
-        }
-        # Every token of one conversation reads all weights once.
-        alone = figures["one conversation, tokens/s"]
-        figures["share of the bandwidth, %"] = [
-            [100 * rate * weights / limit for rate in rates] for rates in alone
-        ]
-        figures["peak memory, MiB"] = [[peak] for peak, _ in memory]
-        figures["the same without code, MiB"] = [[peak - code] for peak, code in memory]
-        for name, (first, second) in figures.items():
-            ratios = [a / b for a, b in zip(first, second, strict=True)]
-            print(
-                f"{name:30} {spread(first, 0):>20} {spread(second, 0):>20} {spread(ratios, 2):>20}",
-                flush=True,
-            )
+        for kind in sides[0][2][0]:
+            first, second = ([it[kind] for it in turns] for *_, turns in sides)
+            (name, unit), note = kind.split(", "), ""
+            if name == "one conversation":
+                # Each of its tokens reads all weights once.
+                share = statistics.median(first) * weights / limit
+                note = f"{100 * share:.0f} % of {limit / 1e9:.0f} GB/s"
+            elif name == "eight at once":
+                note = "{:.0f}/{:.0f} MiB".format(*memory)
+            results.ratio(f"{model.stem}, {name}", first, second, unit, peer="llama.cpp", note=note)
         if stolen > 0.02:
             print(f"warning: the host took {stolen:.0%} of the processors' time; measure again")
+    results.finish()
 
 
 def perplexity(args: argparse.Namespace) -> None:

@@ -23,6 +23,7 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 import blake3
 import huggingface_hub
 import peft
+import results
 import torch
 import transformers
 
@@ -143,29 +144,15 @@ def compare(args: argparse.Namespace) -> None:
         (ours(args, f"round-{number}"), theirs(args, batches)) for number in range(args.rounds)
     ]
     own, peer = rounds[0]
-    print("| step | Cohort's loss | PEFT's loss |\n|---|---|---|")
-    for step, (a, b) in enumerate(zip(own.losses, peer.losses, strict=True), 1):
-        print(f"| {step} | {a:.6f} | {b:.6f} |")
+    print("Cohort's losses:", *(f"{loss:.6f}" for loss in own.losses))
+    print("PEFT's losses:  ", *(f"{loss:.6f}" for loss in peer.losses))
     apart = max(
         abs(a - b) for own, peer in rounds for a, b in zip(own.losses, peer.losses, strict=True)
     )
-    ratios = [own.speed() / peer.speed() for own, peer in rounds]
-    speeds = [statistics.median(run.speed() for run in runs) for runs in zip(*rounds, strict=True)]
-    print(f"\nThe losses differ by at most {apart:.1e}.\n")
-    print(
-        "| threads | Cohort tokens/s | PEFT tokens/s | ratio (spread) | memory MB, Cohort / PEFT |"
-    )
-    print("|---|---|---|---|---|")
-    print(
-        f"| {args.threads} | {speeds[0]:.0f} | {speeds[1]:.0f} "
-        f"| **{statistics.median(ratios):.2f}** ({min(ratios):.2f}–{max(ratios):.2f}) "
-        f"| {own.memory_bytes / 1e6:.0f} / {peer.memory_bytes / 1e6:.0f} |"
-    )
-    print(
-        f"\ntorch {torch.__version__}, transformers {transformers.__version__}, peft {peft.__version__}"
-    )
-    if not apart <= ROUNDING:
-        sys.exit("the loss curves differ")
+    first, second = ([run.speed() for run in runs] for runs in zip(*rounds, strict=True))
+    note = f"{own.memory_bytes / 2**20:.0f}/{peer.memory_bytes / 2**20:.0f} MiB"
+    results.ratio(f"LoRA of rank {args.rank}", first, second, "tokens/s", peer="PEFT", note=note)
+    results.check(f"the losses differ by at most {ROUNDING} (found {apart:.1e})", apart <= ROUNDING)
 
 
 def main() -> None:
@@ -186,6 +173,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
         os.chdir(folder)
         compare(args)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from typing import Any
 
 import duckdb
 import numpy as np
+import results
 from scipy import stats
 
 PACKAGE = Path(__file__).resolve().parents[1] / "python"
@@ -30,21 +31,17 @@ from cohort.monitor import analyzer, drift, job
 
 COLUMNS = "delay, distance, origin, destination"
 # Both write an HTML report and their figures as JSON.
-EVIDENTLY = """import sys, time, pandas
+EVIDENTLY = """import sys, pandas
 from evidently import Report
 from evidently.presets import DataDriftPreset
-start, cpu = time.monotonic(), time.process_time()
 read = pandas.read_csv if sys.argv[1].endswith("csv") else pandas.read_parquet
 result = Report([DataDriftPreset()]).run(read(sys.argv[2]), read(sys.argv[1]))
 result.save_html("report.html"), result.save_json("report.json")
-print(time.monotonic() - start, time.process_time() - cpu)
 """
-OURS = """import sys, time
+OURS = """import sys
 from cohort.monitor import analyzer, job
-start, cpu = time.monotonic(), time.process_time()
 settings = {"baseline_dataset": sys.argv[1], "dataset_source": sys.argv[2], "output_path": "out"}
 assert job.run(analyzer.analyze, settings)[0] == 0
-print(time.monotonic() - start, time.process_time() - cpu)
 """
 
 
@@ -65,7 +62,7 @@ def analyze(source: str, output: str = "out", **settings: str) -> Any:
     return json.loads(Path(output, "summary.json").read_text())
 
 
-def beside_scipy(_: argparse.Namespace) -> bool:
+def beside_scipy(_: argparse.Namespace) -> None:
     worst, kind = 0.0, "CASE WHEN origin IN ('ATL', 'DFW', 'ORD') THEN origin ELSE 'other' END hub"
     for rows in (20_000, 10**7):
         files = [
@@ -101,11 +98,10 @@ def beside_scipy(_: argparse.Namespace) -> bool:
             print(
                 f"{name}, {len(new[name]):,} rows:", *(f"{a:.9g} (SciPy {b:.9g})" for a, b in pairs)
             )
-    print(f"largest relative difference from SciPy: {worst:.1e}")
-    return worst < 1e-9
+    results.figure("largest relative difference from SciPy", worst, at_most=1e-9)
 
 
-def alarms(args: argparse.Namespace) -> bool:
+def alarms(args: argparse.Namespace) -> None:
     """Baselines and windows are separate random samples of the flights."""
     derived = ", ".join(f"delay + hash(place, {it}) % 1000 / 100 AS noisy{it}" for it in range(10))
     duckdb.execute(
@@ -135,48 +131,42 @@ def alarms(args: argparse.Namespace) -> bool:
                 found[name] = found.get(name, 0) + 1
         summary = analyze(sample([20, 100, 300, 1000, 10_000][index % 5]), **given)
         false += bool(summary["violations"])
-    print(f"{false} of {args.windows} windows without drift raised an alarm (17 columns)")
-    print(f"of {len(turns)} windows of 500 rows with drift in delay and origin, named: {found}")
-    return false <= 0.05 * args.windows and min(found["delay"], found["origin"]) >= 0.9 * len(turns)
+    results.figure(f"alarms in {args.windows} windows without drift", false, at_most=0.05 * args.windows)
+    for name, count in found.items():
+        least = 0.9 * len(turns) if name in ("delay", "origin") else None
+        results.figure(f"of {len(turns)} windows with drift, {name} is named in", count, at_least=least)
 
 
 def process(script: str, *files: str) -> list[float]:
-    """Seconds and CPU seconds of the process, the same without its imports, and its peak in MiB."""
+    """The seconds of the process, and its peak in MiB."""
     peak = "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
     variables = os.environ | {"PYTHONPATH": str(PACKAGE), "DO_NOT_TRACK": "1"}
     variables.pop("PYTHONDONTWRITEBYTECODE", None)
-    start, before = time.monotonic(), os.times()
+    start = time.monotonic()
     output = subprocess.check_output([sys.executable, "-c", script + peak, *files], env=variables)
-    cpu = sum(os.times()[2:4]) - sum(before[2:4])
-    *inner, kib = map(float, output.split()[-3:])
-    return [time.monotonic() - start, cpu, *inner, kib / 1024]
+    return [time.monotonic() - start, float(output.split()[-1]) / 1024]
 
 
-def speed(args: argparse.Namespace) -> bool:
+def speed(args: argparse.Namespace) -> None:
     """January beside June, with half a million rows each."""
     files = [month(1, args.format), month(6, args.format)]
     # The first turn compiles the modules.
     _, *turns = [[process(it, *files) for it in (OURS, EVIDENTLY)] for _ in range(args.turns + 1)]
-    names = ["seconds", "CPU seconds", "seconds without imports", "CPU without imports", "MiB"]
-    for index, name in enumerate(names):
-        ours, theirs = (statistics.median(it[side][index] for it in turns) for side in (0, 1))
-        ratios = sorted(it[1][index] / it[0][index] for it in turns)
-        spread = f"{statistics.median(ratios):.1f} ({ratios[0]:.1f} to {ratios[-1]:.1f})"
-        print(f"{args.format}, {name}: {ours:.2f}, Evidently {theirs:.2f}; ratio {spread}")
-    return statistics.median(theirs[0] / ours[0] for ours, theirs in turns) >= 2
+    ours, theirs = ([it[side][0] for it in turns] for side in (0, 1))
+    peaks = (statistics.median(it[side][1] for it in turns) for side in (0, 1))
+    note = "{:.0f}/{:.0f} MiB".format(*peaks)
+    results.ratio("a report on drift", ours, theirs, "s", peer="Evidently", target=2, note=note)
 
 
-def memory(_: argparse.Namespace) -> bool:
+def memory(_: argparse.Namespace) -> None:
     """With a column whose values all differ, which is the worst case."""
-    is_met = True
     for suffix in ("parquet", "csv"):
         peaks = []
         for rows in (300_000, 3_000_000):
             data = save(f"SELECT *, random() AS score FROM flights LIMIT {rows}", f"all.{suffix}")
             peaks.append(process(OURS, data, data)[-1])
-        print(f"{suffix}: {peaks[0]:.0f} MiB for 300,000 rows, {peaks[1]:.0f} MiB for 3 million")
-        is_met &= peaks[1] <= 2 * peaks[0]
-    return is_met
+        name, note = f"memory for 3 million rows of {suffix}", f"{peaks[0]:.0f} for a tenth"
+        results.figure(name, peaks[1], "MiB", at_most=round(2 * peaks[0]), note=note)
 
 
 def main() -> None:
@@ -192,8 +182,9 @@ def main() -> None:
     duckdb.read_parquet(args.flights).create_view("flights")
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
-        missed = [name for name in args.only.split(",") if not parts[name](args)]
-    sys.exit(f"missed: {', '.join(missed)}" if missed else 0)
+        for name in args.only.split(","):
+            parts[name](args)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """Users' own PyTorch programs under Cohort, beside torchrun and torchft, in turns, in one run.
 
 Usage: benches/own_recovery.py CLUSTER VENV stall|frameworks|goodput|cost [--only NAMES] [--rounds N]
-All train the GPT of recovery.py. docs/benchmarks.md has the definitions, and what VENV needs.
+All train the GPT of recovery.py. docs/benchmarks.md has the definitions.
+VENV is the environment `pytorch` of `benches/all --install`; `frameworks` also needs accelerate.
 The machine must be idle: under load, Linux favours torchrun's ranks, each of which has its own session.
 """
 
@@ -18,8 +19,9 @@ import time
 from collections import defaultdict
 from typing import IO
 
+import results
 from train import text_file
-from watched import HERE, Begun, Recovery, Watched, count_warm, spread, torchrun, watched
+from watched import HERE, Begun, Recovery, Watched, count_warm, torchrun, watched
 
 # The program in this folder, and the flags of `cluster run`. None stands for the peer's launcher.
 WAYS: dict[str, tuple[str, list[str] | None]] = {
@@ -35,6 +37,18 @@ WAYS: dict[str, tuple[str, list[str] | None]] = {
     "lightning-torchrun": ("peer_lightning.py", None),
     "lightning": ("peer_lightning.py", ["--recover"]),
 }
+TITLES = {
+    "cold": "a script with DDP, `--cold`",
+    "warm": "a script with DDP",
+    "run": "`cohort.torch`",
+    "spare": "`cohort.torch` with a spare",
+    "elastic": "`cohort.torch`, elastic",
+    "torchft": "torchft",
+    "trainer": "Trainer with `--recover`",
+    "lightning": "Lightning with `--recover`",
+}
+STALL_TARGETS = {"run": 10, "spare": 10}
+GOODPUT_TARGETS = {"spare": 95}
 CHECKPOINT_STEPS = 5
 KILL_SECONDS = 15
 # The end of a period, when all have recovered. It follows the drift of the machine's speed.
@@ -88,22 +102,18 @@ def stall(args: argparse.Namespace, pairs: dict[str, str]) -> None:
             rounds[way].append(found)
             print(way, *(f"{one.seconds:.2f}" for one in found), file=sys.stderr)
 
-    def median(found: list[Recovery]) -> float:
-        return statistics.median(one.seconds for one in found)
-
-    print("| | kill to next step, s | faults | ratio | most steps lost | samples repeated |")
-    print("|---|---|---|---|---|---|")
-    for way, own in rounds.items():
-        found = list(itertools.chain(*own))
-        peer = rounds[pairs.get(way, way)]
-        ratios = [median(theirs) / median(ours) for theirs, ours in zip(peer, own, strict=True)]
-        logs_samples = WAYS[way][0] in ("peer_trainer.py", "peer_lightning.py")
-        print(
-            f"| {way} | {spread([one.seconds for one in found])} | {len(found)} "
-            f"| {spread(ratios, 1) if way in pairs else ''} "
-            f"| {max(one.steps_lost for one in found)} "
-            f"| {sum(one.samples_repeated for one in found) if logs_samples else ''} |"
+    for way in ways:
+        sides = rounds[way], rounds[pairs[way]]
+        ours, theirs = (
+            [statistics.median(one.seconds for one in found) for found in side] for side in sides
         )
+        faults = [list(itertools.chain(*side)) for side in sides]
+        note = "/".join(str(max(one.steps_lost for one in side)) for side in faults)
+        if WAYS[way][0] in ("peer_trainer.py", "peer_lightning.py"):
+            repeated = (sum(one.samples_repeated for one in side) for side in faults)
+            note += ", samples repeated: {}/{}".format(*repeated)
+        target = STALL_TARGETS.get(way)
+        results.ratio(TITLES[way], ours, theirs, "s", peer="torchrun", target=target, note=note)
 
 
 def progress(rows: list[Begun], since: float, until: float) -> tuple[int, float]:
@@ -153,15 +163,11 @@ def goodput(args: argparse.Namespace) -> None:
         found = disturbed(args, way)
         rates[way] += found
         print(way, *(f"{during:.2f}/{calm:.2f}" for calm, during in found), file=sys.stderr)
-    print("| | step, s | samples/s, calm | with kills | goodput, % | of single periods | faults |")
-    print("|---|---|---|---|---|---|---|")
     for way, found in rates.items():
-        calm, killed = map(statistics.mean, zip(*found, strict=True))
-        print(
-            f"| {way} | {args.batch * args.ranks / calm:.2f} | {calm:.2f} | {killed:.2f} "
-            f"| {100 * killed / calm:.1f} | {spread([100 * b / a for a, b in found], 1)} "
-            f"| {len(found)} |"
-        )
+        shares = [100 * killed / calm for calm, killed in found]
+        note = f"{statistics.mean(killed for _, killed in found):.1f} samples/s"
+        least = GOODPUT_TARGETS.get(way)
+        results.figure(f"goodput of {TITLES[way]}", shares, "%", at_least=least, note=note)
 
 
 def cost(args: argparse.Namespace) -> None:
@@ -189,16 +195,8 @@ def cost(args: argparse.Namespace) -> None:
             # In the first step, one rank may be ahead.
             begun = [row.time for row in rows if row.rank == 0 and row.time > since][1:]
             turns[way].append((begun[-1] - begun[0]) / (len(begun) - 1))
-    ratios = [ours / theirs for ours, theirs in zip(turns["run"], turns["torchrun"], strict=True)]
-    # The median's interval of 95 %, from the order of the ratios.
-    beyond = max(0, round(len(ratios) / 2 - 0.98 * len(ratios) ** 0.5) - 1)
-    low, high = sorted(ratios)[beyond], sorted(ratios)[-1 - beyond]
-    print("| step with cohort.torch, s | with DDP, s | ratio | its median | turns |")
-    print("|---|---|---|---|---|")
-    print(
-        f"| {spread(turns['run'], 3)} | {spread(turns['torchrun'], 3)} "
-        f"| {spread(ratios, 3)} | {low:.3f}–{high:.3f} | {args.rounds} |"
-    )
+    name = "a step of `cohort.torch` without faults"
+    results.ratio(name, turns["run"], turns["torchrun"], "s", peer="DDP", target=0.98)
 
 
 # The ways, rounds, faults and batch of each benchmark.
@@ -235,6 +233,7 @@ def main() -> None:
             goodput(args)
         else:
             cost(args)
+    results.finish()
 
 
 if __name__ == "__main__":

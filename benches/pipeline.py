@@ -15,6 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
+import results
+
 PROGRAM = 'echo "$1" >> "$2"; echo "$1" > "$CLUSTER_OUTPUT_DIR/number"\n'
 
 
@@ -54,13 +56,11 @@ def main(program: str, count: str = "500") -> None:
                     write(folder, steps, shape == "chain")
                     first = timed(cluster, folder, steps, "succeeded")
                     second = timed(cluster, folder, steps, "cached")
-                    print(
-                        f"{shape}: {steps} steps in {first:.1f} s, {first / steps:.3f} s each; "
-                        f"cached in {second:.2f} s",
-                        flush=True,
-                    )
+                    name = f"a step of {steps}, " + ("in a chain" if shape == "chain" else "on 4 slots")
+                    results.figure(name, 1e3 * first / steps, "ms", note=f"all cached: {second:.1f} s")
             finally:
                 running.terminate()
+    results.finish()
 
 
 if __name__ == "__main__":

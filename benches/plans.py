@@ -1,7 +1,7 @@
-"""Step time of each way to divide a job among two ranks, beside data parallelism and PyTorch's FSDP2.
+"""Step time of each way to divide a job among two ranks, beside PyTorch's FSDP2.
 
 Usage: benches/plans.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--steps N] [--only PLAN …]
-Trains the GPT of benches/train.py. Prints a Markdown table of medians; the programs run in turns.
+Trains the GPT of benches/train.py. The programs run in turns.
 """
 
 import argparse
@@ -9,6 +9,7 @@ import os
 import statistics
 import tempfile
 
+import results
 from train import gpt_job, ours, text_file, theirs
 
 BATCH = 8
@@ -35,22 +36,20 @@ def main():
     folder = tempfile.mkdtemp(prefix="cohort-bench-")
     text = text_file(folder)
     job = gpt_job(folder, text)
-    runs = {name: [] for name in ["data-parallel", *args.only, "FSDP2"]}
+    runs = {name: [] for name in [*args.only, "FSDP2"]}
     for _ in range(args.rounds):
         for name, own in runs.items():
             if name in PLANS:
                 own.append(ours(args.binary, job, 2, 1, BATCH, 2, args.steps, *PLANS[name]))
             else:
                 own.append(theirs(args.venv, "gpt", text, 2, 1, BATCH, args.steps, *(["--shard"] if name == "FSDP2" else [])))
-    print("| plan | tokens/s | ratio to data-parallel (spread) | ratio to FSDP2 (spread) | memory MB |")
-    print("|---|---|---|---|---|")
+    peer = runs.pop("FSDP2")
+    speeds = lambda runs: [run["tokens_per_second"] for run in runs]
+    megabytes = lambda runs: statistics.median(run["memory_bytes"] for run in runs) / 1e6
     for name, own in runs.items():
-        def ratio(other):
-            found = [a["tokens_per_second"] / b["tokens_per_second"] for a, b in zip(own, runs[other])]
-            return f"{statistics.median(found):.2f} ({min(found):.2f}–{max(found):.2f})"
-        middle = lambda key: statistics.median(run[key] for run in own)
-        print(f"| {name} | {middle('tokens_per_second'):.0f} | {ratio('data-parallel')} | {ratio('FSDP2')} "
-              f"| {middle('memory_bytes') / 1e6:.0f} |", flush=True)
+        results.ratio(f"gpt, 2 × 1, {name}", speeds(own), speeds(peer), "tokens/s", peer="FSDP2",
+                      note=f"{megabytes(own):.0f}/{megabytes(peer):.0f} MB")
+    results.finish()
 
 
 if __name__ == "__main__":

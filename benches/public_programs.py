@@ -2,7 +2,8 @@
 
 Usage: benches/public_programs.py CLUSTER VENV --text FILE [--nanogpt FOLDER [--ported FILE]]
        [--transformers FOLDER --evaluate FOLDER] [--lightning FOLDER [--images FOLDER]]
-The folders are checkouts, and are not written to. docs/benchmarks.md says what VENV needs.
+The folders are checkouts, and are not written to. VENV needs PyTorch, torchvision, transformers,
+accelerate, datasets, evaluate, scikit-learn, lightning and jsonargparse[signatures].
 Each program runs undisturbed with three seeds, and with kills with the first of them. Fails if the kills
 change the final loss by more than the range of the three, or if the program starts from the beginning.
 """

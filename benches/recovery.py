@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 
+import results
 from train import HERE, gpt_job, text_file
 from watched import torchrun, watched
 
@@ -49,33 +50,22 @@ def main():
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--batch", type=int, default=8)
     args = parser.parse_args()
-    mine, theirs, ratios, notes, lost, steps_lost, redone = [], [], [], [], [], 0, []
+    mine, theirs, lost, steps_lost, survivors_lost = [], [], [], 0, 0
     with tempfile.TemporaryDirectory() as folder:
         text = text_file(folder)
         job = gpt_job(folder, text)
         for number in range(args.rounds):
             report = ours(args.binary, job, args.ranks, args.batch, args.faults, number + 1)
-            stalls = [sample["stall"] for sample in report["samples"]]
-            redone += [sample["next_step"] for sample in report["samples"]]
+            mine.append(statistics.median(sample["stall"] for sample in report["samples"]))
             steps_lost = max(steps_lost, report["steps_lost_max"])
-            if report["survivors_lost"]:
-                notes.append(f"{report['survivors_lost']} survivors were lost")
-            mine += stalls
+            survivors_lost += report["survivors_lost"]
             other, other_lost = peer(os.path.abspath(args.venv), text, args.batch, args.ranks, args.peer_faults, number + 1)
-            theirs += other
+            theirs.append(statistics.median(other))
             lost += other_lost
-            if other:
-                ratios.append(statistics.median(other) / statistics.median(stalls))
-            print(f"round {number + 1}: Cohort {statistics.median(stalls):.3f} s, torchrun "
-                  f"{statistics.median(other) if other else float('nan'):.3f} s", file=sys.stderr)
-    show = lambda xs: f"{statistics.median(xs):.2f} ({min(xs):.2f}-{max(xs):.2f}), {len(xs)} faults" if xs else "-"
-    print("| ranks | Cohort s | torchrun s | ratio | steps lost, Cohort / torchrun | redone step s |")
-    print("|---|---|---|---|---|---|")
-    print(f"| {args.ranks} | {show(mine)} | {show(theirs)} | "
-          f"**{statistics.median(ratios) if ratios else float('nan'):.1f}** | "
-          f"{steps_lost} / {max(lost) if lost else '-'} | {show(redone)} |")
-    for note in notes:
-        print(f"- {note}")
+            print(f"round {number + 1}: Cohort {mine[-1]:.3f} s, torchrun {theirs[-1]:.3f} s", file=sys.stderr)
+    results.ratio("a built-in algorithm", mine, theirs, "s", peer="torchrun", note=f"{steps_lost}/{max(lost)}")
+    results.check("no survivor was lost", not survivors_lost)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import math
 import os
 import statistics
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import NoReturn
 
@@ -57,6 +57,8 @@ class Row:
     at_least: float | None = None
     at_most: float | None = None
     note: str = ""
+    # The qualities that several tools have reached, ours first.
+    scores: dict[str, float] = field(default_factory=dict)
 
     @property
     def values(self) -> list[float]:
@@ -84,6 +86,9 @@ class Row:
 
     def __str__(self) -> str:
         text = f"{self.name}: {spread(self.ours)} {self.unit}".rstrip()
+        if self.scores:
+            cells = (f"{tool} {score:.4g}" for tool, score in self.scores.items())
+            text = f"{self.name}, {self.unit}: {', '.join(cells)}"
         if self.peer:
             text += f"; {self.peer}: {spread(self.theirs)}; ratio {spread(self.values)}"
         if self.target:
@@ -120,6 +125,11 @@ def figure(
     return _report(Row(name, unit, ours, at_least=at_least, at_most=at_most, note=note))
 
 
+def scores(name: str, metric: str, found: Mapping[str, float]) -> Row:
+    """Reports the quality that each tool has reached, ours first."""
+    return _report(Row(name, metric, [*found.values()][:1], scores=dict(found)))
+
+
 def check(claim: str, holds: bool) -> None:
     """Reports whether the results are right. Unlike a missed target, a false claim keeps the
     script's rows out of the document."""
@@ -136,7 +146,7 @@ def finish() -> NoReturn:
 
 
 def _report(row: Row) -> Row:
-    if not row.ours or not all(map(math.isfinite, row.ours + row.theirs)):
+    if not row.ours or not all(map(math.isfinite, [*row.ours, *row.theirs, *row.scores.values()])):
         raise ValueError(f"`{row.name}` needs finite values, but has {row.ours} and {row.theirs}")
     print(row, flush=True)
     if not row.met:

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Requests per second to a scikit-learn model: an endpoint of the cluster beside FastAPI, Flask, mosec and SageMaker's
-inference toolkit. Each server has one process for the model, and answers the same requests.
+inference toolkit. Each server has one process for the model, and answers the same requests. The cluster serves the model twice: with
+a script that calls `predict`, as the peers do, and with its default handler, which asks the trees directly.
 
 Needs wrk, and Python with the packages of PACKAGES. To include SageMaker's
 toolkit, install the packages of SAGEMAKER_PACKAGES in the same Python, and Java.
@@ -22,6 +23,8 @@ import tempfile
 import time
 import urllib.request
 
+import results
+
 PACKAGES = ["fastapi", "uvicorn[standard]", "flask", "gunicorn", "gevent", "mosec", "scikit-learn", "joblib"]
 SAGEMAKER_PACKAGES = ["sagemaker-inference", "multi-model-server", "setuptools<81"]
 BODY = "5.1,3.5,1.4,0.2"
@@ -33,6 +36,11 @@ inputs, labels = load_iris(return_X_y=True)
 forest = RandomForestClassifier(10, random_state=0).fit(inputs, labels)
 joblib.dump(forest, os.path.join(os.environ.get("CLUSTER_MODEL_DIR", "."), "model.joblib"))
 """
+PREDICT = """
+max_batch_size = 256
+def predict_fn(rows, model): return model.predict(rows)
+"""
+TARGETS = {("predict", "mosec"): 1.1}
 FASTAPI = """
 import fastapi, joblib, numpy
 app, model = fastapi.FastAPI(), joblib.load("model.joblib")
@@ -140,7 +148,7 @@ def main(given):
     cluster = str(pathlib.Path(given.cluster).resolve())
     with tempfile.TemporaryDirectory() as folder:
         files = {"train.py": TRAIN, "fast.py": FASTAPI, "flask_app.py": FLASK, "mosec_server.py": MOSEC, "post.lua": WRK}
-        files |= {"sagemaker_server.py": SAGEMAKER_SERVER, "model/code/inference.py": SAGEMAKER}
+        files |= {"sagemaker_server.py": SAGEMAKER_SERVER, "model/code/inference.py": SAGEMAKER, "predict.py": PREDICT}
         # All servers compute with the same versions.
         pins = [f"{name}=={importlib.metadata.version(name)}\n" for name in ("scikit-learn", "joblib", "numpy")]
         files["requirements.txt"] = "".join(pins)
@@ -151,16 +159,18 @@ def main(given):
         subprocess.run([sys.executable, "train.py"], check=True)
         shutil.copy("model.joblib", "model")
         ask = lambda *words: subprocess.run([cluster, *words], capture_output=True, text=True, check=True).stdout
-        deploy = lambda *words: json.loads(ask("--json", "deploy", "forest", *words))["url"]
+        deploy = lambda *words: json.loads(ask("--json", "deploy", *words))["url"]
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-        running = [subprocess.Popen([cluster, "up", "--port", "0", "--slots", "2"], **quiet)]
+        running = [subprocess.Popen([cluster, "up", "--port", "0", "--slots", "3"], **quiet)]
         try:
             while subprocess.run([cluster, "workers"], **quiet).returncode and running[0].poll() is None:
                 time.sleep(0.2)
-            ask("run", "--name", "forest", "--requirements", "requirements.txt", "--", "python", "train.py")
-            urls = {"cluster": deploy()}
+            train = lambda name, line: ask("run", "--name", name, "--requirements", "requirements.txt", "--", "sh", "-c", line)
+            train("forest", "python train.py")
+            train("predict", 'python train.py && cp predict.py "$CLUSTER_MODEL_DIR/inference.py"')
+            urls = {"default handler": deploy("forest"), "predict": deploy("predict")}
             if given.capture:
-                urls["capture"] = deploy("--name", "captured", "--capture", "100")
+                urls["capture"] = deploy("forest", "--name", "captured", "--capture", "100")
             for name in given.peers:
                 (words, path), port = PEERS[name], free_port()
                 running.append(subprocess.Popen([sys.executable, *words.format(port=port).split()], **quiet))
@@ -187,14 +197,13 @@ def main(given):
                 process.wait()
     # Java compiles while it runs: the first round does not count.
     found = {name: rounds[1:] for name, rounds in found.items()}
-    print(f"{'':10} {'requests/s':>10}  {'spread':>13}  {'p99 ms':>7}  {'ratio':>6}")
-    for name, rounds in found.items():
-        rates = [rate for rate, *_ in rounds]
-        ratio = statistics.median(own[0] / other[0] for own, other in zip(found["cluster"], rounds))
-        spread = f"{min(rates):.0f}–{max(rates):.0f}"
-        latency = statistics.median(latency for _, latency, _ in rounds)
-        cost = f"  it costs {100 * (1 - 1 / ratio):.1f} % of the requests" if name == "capture" else ""
-        print(f"{name:10} {statistics.median(rates):10.0f}  {spread:>13}  {latency:7.1f}  {ratio:6.2f}{cost}")
+    pairs = [(own, peer) for peer in given.peers for own in ("predict", "default handler")]
+    for own, peer in pairs + [("capture", "default handler")] * given.capture:
+        rates = ([rate for rate, *_ in found[name]] for name in (own, peer))
+        latencies = (statistics.median(latency for _, latency, _ in found[name]) for name in (own, peer))
+        results.ratio("through `predict`" if own == "predict" else own, *rates, "requests/s", peer=peer,
+                      target=TARGETS.get((own, peer)), note="{:.1f}/{:.1f} ms".format(*latencies))
+    results.finish()
 
 
 if __name__ == "__main__":

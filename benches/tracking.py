@@ -18,7 +18,6 @@ import shlex
 import signal
 import socket
 import sqlite3
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -32,6 +31,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
+
+import results
 
 Json = dict[str, Any]
 # A route and a body.
@@ -309,12 +310,7 @@ def check(server: Server, stored: dict[str, int]) -> None:
     print(
         f"{server.name}: {server.points.total():,} points acknowledged, {found:,} stored, {lost:,} lost"
     )
-    if lost:
-        sys.exit(1)
-
-
-def spread(values: list[float]) -> str:
-    return f"{statistics.median(values):,.1f} ({min(values):,.1f} to {max(values):,.1f})"
+    results.check(f"{server.name} has every acknowledged point", not lost)
 
 
 def main() -> None:
@@ -348,11 +344,8 @@ def main() -> None:
                             for connections in CONNECTIONS
                         )
                         rates.setdefault((load.server.name, kind), []).append(best)
-        print("| per second, median (range) | cluster | mlflow server | ratio |\n|---|---|---|---|")
         for kind in kinds:
-            own, other = rates["cluster", kind], rates["mlflow", kind]
-            ratios = [a / b for a, b in zip(own, other, strict=True)]
-            print(f"| {kind} | {spread(own)} | {spread(other)} | {spread(ratios)} |")
+            results.ratio(kind, rates["cluster", kind], rates["mlflow", kind], "requests/s", peer="MLflow")
         words = [args.cluster, "--dir", str(folder / "cluster"), "--json", "metrics", *ours.points]
         runs = map(json.loads, subprocess.check_output(words).splitlines())
         check(ours, {run["id"]: sum(curve["count"] for curve in run["curves"]) for run in runs})
@@ -361,6 +354,7 @@ def main() -> None:
             theirs,
             dict(database.execute("SELECT run_uuid, count(*) FROM metrics GROUP BY run_uuid")),
         )
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """Cohort beside PyTorch DDP + gloo: the same models, data and steps, alternating, in one run.
 
 Usage: PYTORCH_VENV/bin/python benches/train.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--only gpt,smollm2,digits,fashion]
-       [--precision bf16] [--tuned] [--avx2]
-Prints a Markdown table of medians and ratios (Cohort / PyTorch; above 1 is faster than the peer).
+       [--shapes 1x1,1x2,2x1] [--steps N] [--precision bf16] [--tuned] [--avx2]
+A shape is ranks × threads. Each row ends with the peak memory and the time to the first step, for Cohort and for PyTorch.
 """
 
 import argparse
@@ -15,11 +15,12 @@ import sys
 import tempfile
 import time
 
+import results
+
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(HERE)
 FASHION = "/usr/share/datasets/fashion-mnist/train-images-idx3-ubyte.gz"
-# (ranks, threads per rank)
-SHAPES = [(1, 1), (1, 2), (2, 1)]
+TARGETS = {"digits, 1 × 2": 2}
 
 
 def language_job(folder, name, text, settings):
@@ -107,6 +108,8 @@ def main():
     parser.add_argument("venv")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="gpt,smollm2,digits,fashion")
+    parser.add_argument("--shapes", default="1x1,1x2,2x1")
+    parser.add_argument("--steps", type=int, help="default: depends on the model")
     parser.add_argument("--precision", choices=["f32", "bf16"], default="f32", help="precision of matrix products; PyTorch uses autocast")
     parser.add_argument("--tuned", action="store_true", help="PyTorch uses torch.compile and channels_last")
     parser.add_argument("--avx2", action="store_true", help="neither side uses AVX-512")
@@ -115,6 +118,7 @@ def main():
         os.environ.update(COHORT_NO_AVX512="1", ATEN_CPU_CAPABILITY="avx2", MKL_ENABLE_INSTRUCTIONS="AVX2", ONEDNN_MAX_CPU_ISA="AVX2")
     with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
         compare(args, folder)
+    results.finish()
 
 
 def compare(args, folder):
@@ -129,33 +133,26 @@ def compare(args, folder):
     }
     if "smollm2" in args.only:
         cases["smollm2"] = (fine_tuning_job(args.binary, folder, text), text, 4, 3, "tokens_per_second")
-    options, fingerprint = ["--precision", args.precision] + ["--tuned"] * args.tuned, "did not run"
-    print("| model | ranks × threads | Cohort /s | PyTorch /s | ratio (spread) | memory MB, "
-          "Cohort / PyTorch | to first step s, Cohort / PyTorch |")
-    print("|---|---|---|---|---|---|---|", flush=True)
+    options = ["--precision", args.precision] + ["--tuned"] * args.tuned
     for name in args.only.split(","):
         job, data, batch, steps, rate = cases[name]
+        steps = args.steps or steps
         if not os.path.exists(data):
-            print(f"| {name} | SKIPPED: `{data}` is not here | | | | | |")
-            continue
-        for ranks, threads in SHAPES:
+            sys.exit(f"`{data}` is not here: install Debian's package dataset-fashion-mnist")
+        for ranks, threads in (map(int, shape.split("x")) for shape in args.shapes.split(",")):
             # digits and fashion keep one global batch; language models have as many samples on every rank.
             share = batch if rate == "tokens_per_second" else batch // ranks
             a, b = [], []
             for _ in range(args.rounds):
                 a.append(ours(args.binary, job, ranks, threads, share, ranks, steps, f"resources.precision={args.precision}"))
                 b.append(theirs(args.venv, name, data, ranks, threads, share, steps, *options))
-                print(f"{name}, {ranks} × {threads}: {a[-1][rate]:.0f} beside {b[-1][rate]:.0f}", file=sys.stderr)
-            ratios = [x[rate] / y[rate] for x, y in zip(a, b)]
-            middle = lambda runs, key: statistics.median(run[key] for run in runs)
-            print(f"| {name} | {ranks} × {threads} | {middle(a, rate):.0f} | {middle(b, rate):.0f} "
-                  f"| **{statistics.median(ratios):.2f}** ({min(ratios):.2f}–{max(ratios):.2f}) "
-                  f"| {middle(a, 'memory_bytes') / 1e6:.0f} / {middle(b, 'memory_bytes') / 1e6:.0f} "
-                  f"| {middle(a, 'start_to_first_step'):.2f} / "
-                  f"{middle(b, 'start_to_first_step'):.2f} |", flush=True)
-            fingerprint = a[-1]["fingerprint"]
+            both = lambda key: [statistics.median(run[key] for run in runs) for runs in (a, b)]
+            note = "{:.0f}/{:.0f} MB, {:.1f}/{:.1f} s".format(*(size / 1e6 for size in both("memory_bytes")), *both("start_to_first_step"))
+            row = f"{name}, {ranks} × {threads}" + ", compiled" * args.tuned
+            results.ratio(row, [run[rate] for run in a], [run[rate] for run in b], rate.replace("_per_second", "/s"),
+                          peer="PyTorch", target=TARGETS.get(row), note=note)
     # It shows whether the processor has instructions for bf16.
-    print(f"\nCohort: {fingerprint}. PyTorch: {' '.join(options)}")
+    print(f"\nCohort: {a[-1]['fingerprint']}. PyTorch: {' '.join(options)}")
 
 
 if __name__ == "__main__":

@@ -1,20 +1,19 @@
 #!/usr/bin/env python3
 """A batch transform of an XGBoost model: whether kills change its output, its memory, and its speed.
 
-Usage: benches/transform.py CLUSTER [ROWS] [ROUNDS]
-CLUSTER is the path of the program `cluster`. 1,000,000 rows of 20 numbers and 3 rounds by default. Needs xgboost.
+A row has 20 numbers. Needs xgboost.
 
 The transform is compared with two plain loops in one Python process. Both load the model, read the file in parts of
 10,000 lines, predict each part and write a line for each row. One reads CSV as a handler would, with `float` and NumPy;
 the other with `numpy.loadtxt`. Each time is that of the whole command, with the start of Python and of the model.
 """
 
+import argparse
 import itertools
 import json
 import os
 import pathlib
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -22,6 +21,7 @@ import time
 from typing import Any
 
 import numpy
+import results
 import xgboost
 
 COLUMNS = 20
@@ -129,7 +129,7 @@ def memory(cluster: Cluster, name: str, data: str) -> None:
     )
 
 
-def speed(cluster: Cluster, rows: int, rounds: int) -> None:
+def speed(cluster: Cluster, rounds: int) -> None:
     times: dict[str, list[float]] = {name: [] for name in ["transform", *READERS]}
     for number, name in itertools.product(range(rounds), times):
         begin = time.monotonic()
@@ -139,32 +139,36 @@ def speed(cluster: Cluster, rows: int, rounds: int) -> None:
             subprocess.check_call([sys.executable, "-c", LOOP.format(READERS[name])])
         times[name].append(time.monotonic() - begin)
     assert pathlib.Path("timed0.csv").read_bytes() == pathlib.Path("loop.csv").read_bytes()
-    ours = statistics.median(times["transform"])
-    for name, all_times in times.items():
-        took, each = statistics.median(all_times), ", ".join(f"{it:.1f}" for it in all_times)
-        ratio = "" if name == "transform" else f"; the transform has {took / ours:.2f} of its speed"
-        print(f"{name}: {rows / took:,.0f} rows/s ({each} s){ratio}")
+    ours = times.pop("transform")
+    for name, theirs in times.items():
+        results.ratio("batch transform", ours, theirs, "s", peer=f"a loop with `{name}`")
 
 
 def main() -> None:
-    program = os.path.abspath(sys.argv[1])
-    rows, rounds = [*map(int, sys.argv[2:]), *(1_000_000, 3)[len(sys.argv) - 2 :]]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("cluster", type=os.path.abspath, help="the path of the program")
+    parser.add_argument("rows", type=int, nargs="?", default=1_000_000)
+    parser.add_argument("rounds", type=int, nargs="?", default=3)
+    parser.add_argument("--only-speed", action="store_true")
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="cohort-transform.") as folder:
         os.chdir(folder)
         # The model is served with the Python of this script.
         os.environ["PATH"] = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
-        prepare(rows)
-        cluster = Cluster(program)
+        prepare(args.rows)
+        cluster = Cluster(args.cluster)
         try:
             save = "echo; cp model.json $CLUSTER_MODEL_DIR"
             cluster.ask("run", "--name", "trees", "--", "sh", "-c", save)
-            kills(cluster, rows)
-            memory(cluster, "small", "fewer.csv")
-            memory(cluster, "large", "rows.csv")
-            speed(cluster, rows, rounds)
+            if not args.only_speed:
+                kills(cluster, args.rows)
+                memory(cluster, "small", "fewer.csv")
+                memory(cluster, "large", "rows.csv")
+            speed(cluster, args.rounds)
         finally:
             cluster.up.terminate()
             cluster.up.wait()
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -16,6 +16,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+import results
+
 PROGRAM = "echo $(date +%s.%N) {x} {y} {z} >> starts; echo loss {x}"
 
 
@@ -34,9 +36,9 @@ def main(program: str, trials: str = "1000", strategy: str = "random") -> None:
     assert all(one["value"] == float(one["parameters"]["x"]) for one in found)
     gaps = [float(after[0]) - float(before[0]) for before, after in itertools.pairwise(starts)]
     tenth = max(len(gaps) // 10, 1)
-    for name, part in (("all", gaps), ("first tenth", gaps[:tenth]), ("last tenth", gaps[-tenth:])):
-        mean, median = statistics.mean(part), statistics.median(part)
-        print(f"{name}: {mean:.3f} s per trial, median {median:.3f} s, longest {max(part):.3f} s")
+    note = f"last tenth: {1e3 * statistics.median(gaps[-tenth:]):.0f} ms"
+    results.figure(f"a trial of {trials}, {strategy}", [1e3 * gap for gap in gaps], "ms", note=note)
+    results.finish()
 
 
 if __name__ == "__main__":

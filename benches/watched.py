@@ -8,7 +8,6 @@ import contextlib
 import os
 import random
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -50,12 +49,6 @@ class Recovery(NamedTuple):
 def torchrun(venv: str, ranks: int) -> list[str]:
     options = [f"--nproc-per-node={ranks}", "--max-restarts=1000", "--standalone"]
     return [f"{venv}/bin/python", "-m", "torch.distributed.run", *options]
-
-
-def spread(values: Sequence[float], digits: int = 2) -> str:
-    """The median and the range."""
-    low, median, high = min(values), statistics.median(values), max(values)
-    return f"{median:.{digits}f} ({low:.{digits}f}–{high:.{digits}f})"
 
 
 def processes(folder: Path) -> dict[int, list[str]]:

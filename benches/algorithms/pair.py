@@ -2,7 +2,7 @@
 
 A benchmark describes its cases and calls `main`. Run it with a Python that has the peers:
 
-    python benches/algorithms/NAME.py CLUSTER [--data FOLDER] [--rounds N] [--only CASE]
+    python benches/algorithms/NAME.py CLUSTER [--data FOLDER] [--rounds N] [--only CASE…] [--peers PEER…]
 
 `examples/algorithms/fetch.py` writes the data. Cohort's time is that of the whole command
 `cluster submit --local`. A peer's time is from after its imports to its result, with reading the
@@ -13,6 +13,7 @@ status is 1 if a target is missed.
 import argparse
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -22,6 +23,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
+import results
 
 THREADS = 2
 DATA = Path(__file__).resolve().parents[2] / "examples/algorithms/data"
@@ -65,7 +70,6 @@ class Case:
 class Run:
     quality: float
     seconds: float
-    with_imports: float
 
 
 def last_document(command: list[str]) -> dict[str, Any]:
@@ -88,14 +92,13 @@ def run_cohort(cluster: str, case: Case, data: Path) -> Run:
         result = last_document(command)
         seconds = time.monotonic() - started
         quality = case.score(data, result) if case.score else result["metrics"][case.metric]
-    return Run(quality, seconds, seconds)
+    return Run(quality, seconds)
 
 
 def run_peer(name: str, case: Case, data: Path) -> Run:
     options = ["-", "--data", str(data), "--only", case.name, "--peer", name]
-    started = time.monotonic()
     found = last_document([sys.executable, sys.argv[0], *options])
-    return Run(found["quality"], found["stopped"] - found["started"], found["stopped"] - started)
+    return Run(found["quality"], found["stopped"] - found["started"])
 
 
 def be_peer(peer: Callable[[Path, Clock], float], data: Path) -> None:
@@ -107,14 +110,9 @@ def be_peer(peer: Callable[[Path, Clock], float], data: Path) -> None:
     print("\n" + json.dumps({"quality": quality, **vars(clock)}))
 
 
-def spread(values: list[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f}–{max(values):.2f})"
-
-
-def compare(cluster: str, case: Case, data: Path, rounds: int) -> bool:
-    """Prints a table, and returns whether the targets are met against every peer."""
+def compare(cluster: str, case: Case, data: Path, rounds: int, peers: list[str] | None) -> None:
     ours: list[Run] = []
-    theirs: dict[str, list[Run]] = {name: [] for name in case.peers}
+    theirs: dict[str, list[Run]] = {name: [] for name in case.peers if not peers or name in peers}
     if case.installs:
         run_cohort(cluster, case, data)
     for _ in range(rounds):
@@ -122,24 +120,17 @@ def compare(cluster: str, case: Case, data: Path, rounds: int) -> bool:
         for name, runs in theirs.items():
             runs.append(run_peer(name, case, data))
     quality = statistics.median(run.quality for run in ours)
-    print(f"\n| {case.name} | {case.metric} | seconds | with imports | ratio | target |")
-    print("|---|---|---|---|---|---|")
-    print(f"| Cohort | {quality:.6g} | {spread([run.seconds for run in ours])} | | | |")
-    is_met = True
+    algorithm = re.findall(r'algorithm = "(.*)"', case.job)[0]
+    title = algorithm if algorithm == case.name else f"{algorithm}, {case.name}"
     for name, runs in theirs.items():
-        ratios = [peer.seconds / own.seconds for peer, own in zip(runs, ours, strict=True)]
         other = statistics.median(run.quality for run in runs)
+        note = "/".join(f"{it:.4f}" if it < 10 else f"{it:,.0f}" for it in (quality, other))
+        own, peer = ([run.seconds for run in side] for side in (ours, runs))
+        results.ratio(title, own, peer, "s", peer=name, target=case.target or None, note=note)
         worse = (other - quality if case.higher_is_better else quality - other) / abs(other)
-        checks = {"speed": statistics.median(ratios) >= case.target, "quality": worse <= TOLERANCE}
-        missed = " and ".join(what for what, holds in checks.items() if not holds)
-        is_met &= not missed
-        print(
-            f"| {name} | {other:.6g} | {spread([run.seconds for run in runs])} "
-            f"| {spread([run.with_imports for run in runs])} | {spread(ratios)} "
-            f"| ≥ {case.target}: {f'{missed} missed' if missed else 'met'} |",
-            flush=True,
-        )
-    return is_met
+        if worse > TOLERANCE:
+            what = f"{title}: quality behind {name}"
+            results.figure(what, 100 * worse, "%", at_most=100 * TOLERANCE)
 
 
 def main(*cases: Case) -> None:
@@ -147,13 +138,16 @@ def main(*cases: Case) -> None:
     parser.add_argument("cluster", help="the program to measure")
     parser.add_argument("--data", type=Path, default=DATA)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", choices=[case.name for case in cases])
+    parser.add_argument("--only", nargs="+", choices=[case.name for case in cases])
+    parser.add_argument("--peers", nargs="+", help="default: all")
     parser.add_argument("--peer", help="run only this peer, once, in this process")
     args = parser.parse_args()
-    chosen, data = [case for case in cases if args.only in (None, case.name)], args.data.resolve()
+    chosen = [case for case in cases if not args.only or case.name in args.only]
+    data = args.data.resolve()
     if args.peer:
         return be_peer(chosen[0].peers[args.peer], data)
     if hasattr(os, "sched_setaffinity"):
         os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:THREADS])
-    met = [compare(args.cluster, case, data, args.rounds) for case in chosen]
-    sys.exit(0 if all(met) else 1)
+    for case in chosen:
+        compare(args.cluster, case, data, args.rounds, args.peers)
+    results.finish()

@@ -114,7 +114,7 @@ def main() -> None:
         for at, (what, limit) in enumerate((("time", 11), ("memory", 1.5))):
             small, large = (statistics.median(run[size][at] for run in rounds) for size in (0, 1))
             ratios = [run[1][at] / run[0][at] for run in rounds]
-            cells += [f"{small:.1f} → {large:.1f}", pair.spread(ratios)]
+            cells += [f"{small:.1f} → {large:.1f}", pair.results.spread(ratios)]
             missed += [what] * (statistics.median(ratios) > limit)
         is_met &= not missed
         verdict = f"{' and '.join(missed)} missed" if missed else "met"
