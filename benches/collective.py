@@ -2,7 +2,7 @@
 
 Usage: benches/collective.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--transport shm|tcp|auto]
        [--ranks 2,4] [--ops …] [--sizes …]
-Run it with a Python that has NumPy. Exits with 1 if a target is missed.
+Needs a C compiler. Exits with 1 if a target is missed.
 """
 
 import argparse
@@ -11,10 +11,8 @@ import os
 import statistics
 import subprocess
 import sys
-import time
-from concurrent.futures import ThreadPoolExecutor
+import tempfile
 
-import numpy
 import results
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -61,27 +59,20 @@ def theirs(args, ranks, shared):
     return output([f"{args.venv}/bin/python", script, "--ranks", str(ranks), *shared])
 
 
-def rewriting(size, ranks):
-    """The seconds in which each rank reads and writes a buffer once, all at the same time. No all-reduce does less."""
-    buffers = [numpy.ones(size // 4, numpy.float32) for _ in range(ranks)]
-
-    def repeat(buffer):
-        seconds = []
-        for _ in range(30):
-            begin = time.perf_counter()
-            buffer += 1
-            seconds.append(time.perf_counter() - begin)
-        return statistics.median(seconds)
-
-    with ThreadPoolExecutor(ranks) as pool:
-        return max(pool.map(repeat, buffers))
+def bandwidth():
+    """The bytes per second that two processes together read from memory and write to it, at best."""
+    with tempfile.TemporaryDirectory() as folder:
+        limits = os.path.join(folder, "limits")
+        subprocess.run(["cc", "-O3", "-march=native", "-ffp-contract=fast", os.path.join(HERE, "limits.c"), "-o", limits], check=True)
+        both = [subprocess.Popen(limits, stdout=subprocess.PIPE) for _ in range(2)]
+        return sum(float(one.communicate()[0].split()[1]) for one in both)
 
 
 def size_name(size):
     return "" if size == 0 else f" of {size // MIB} MiB" if size >= MIB else f" of {size // KIB} KiB"
 
 
-def report(mine, peer, ranks, floors):
+def report(mine, peer, ranks, limits):
     op, size, transport = mine[0]["op"], mine[0]["bytes"], mine[0]["transport"]
     assert all(row["op"] == op for row in peer), f"{op} beside {peer[0]['op']}"
     name, least = f"{op.replace('_', '-')}{size_name(size)}, {ranks} ranks", target(transport, op, size, ranks)
@@ -89,11 +80,12 @@ def report(mine, peer, ranks, floors):
     if (transport, op, size, ranks) != BOUND_BY_MEMORY:
         results.ratio(name, own, other, "µs", peer="Gloo", target=least)
         return
-    shares = [100 * floor / row["median"] for floor, row in zip(floors, mine)]
+    # Each rank must read its buffer and write it once.
+    shares = [100 * 2 * size * ranks / row["median"] / limit for limit, row in zip(limits, mine)]
     is_bound = statistics.median(shares) >= SHARE
     row = results.ratio(name, own, other, "µs", peer="Gloo", target=None if is_bound else least)
-    bandwidth = 2 * size * ranks / statistics.median(floors) / 1e9
-    results.figure(f"{name}: share of {bandwidth:.0f} GB/s", shares, "%", at_least=SHARE if is_bound or not row.met else None)
+    results.figure(f"{name}: share of {statistics.median(limits) / 1e9:.0f} GB/s", shares, "%",
+                   at_least=SHARE if is_bound or not row.met else None)
 
 
 def main():
@@ -109,14 +101,15 @@ def main():
     sizes = args.sizes or SIZES["tcp" if args.transport == "tcp" else "shm"]
     shared = ["--ops", args.ops, "--sizes", sizes]
     for ranks in (int(text) for text in args.ranks.split(",")):
-        a, b, floors = [], [], []
+        a, b, limits = [], [], []
         for _ in range(args.rounds):
             a.append(ours(args, ranks, shared))
-            floors.append(rewriting(*BOUND_BY_MEMORY[2:]))
+            if ranks == 2:
+                limits.append(bandwidth())
             b.append(theirs(args, ranks, shared))
         # Both measure the same cases in the same order; what does not divide is cut off differently.
         for mine, peer in zip(zip(*a), zip(*b)):
-            report(mine, peer, ranks, floors)
+            report(mine, peer, ranks, limits)
     results.finish()
 
 

@@ -199,9 +199,7 @@ def turn(server: Server, prompt: Callable[[int], list[int]], tokens: int) -> dic
         for _ in range(SLOTS - 1):
             body = completion(prompt(SHORT), CONTEXT - 2 * SHORT) | {"stream": True}
             load.enter_context(server.open("/v1/completions", body)).readline()
-        found["first token under load, ms"] = 1000 * timed(
-            lambda: server.complete(prompt(LATE), 1)
-        )
+        found["first token under load, ms"] = 1000 * timed(lambda: server.complete(prompt(LATE), 1))
     # The seven must have ended before the other server's turn.
     while is_busy(server):
         pass

@@ -131,10 +131,14 @@ def alarms(args: argparse.Namespace) -> None:
                 found[name] = found.get(name, 0) + 1
         summary = analyze(sample([20, 100, 300, 1000, 10_000][index % 5]), **given)
         false += bool(summary["violations"])
-    results.figure(f"alarms in {args.windows} windows without drift", false, at_most=0.05 * args.windows)
+    results.figure(
+        f"alarms in {args.windows} windows without drift", false, at_most=0.05 * args.windows
+    )
     for name, count in found.items():
         least = 0.9 * len(turns) if name in ("delay", "origin") else None
-        results.figure(f"of {len(turns)} windows with drift, {name} is named in", count, at_least=least)
+        results.figure(
+            f"of {len(turns)} windows with drift, {name} is named in", count, at_least=least
+        )
 
 
 def process(script: str, *files: str) -> list[float]:

@@ -56,8 +56,12 @@ def main(program: str, count: str = "500") -> None:
                     write(folder, steps, shape == "chain")
                     first = timed(cluster, folder, steps, "succeeded")
                     second = timed(cluster, folder, steps, "cached")
-                    name = f"a step of {steps}, " + ("in a chain" if shape == "chain" else "on 4 slots")
-                    results.figure(name, 1e3 * first / steps, "ms", note=f"all cached: {second:.1f} s")
+                    name = f"a step of {steps}, " + (
+                        "in a chain" if shape == "chain" else "on 4 slots"
+                    )
+                    results.figure(
+                        name, 1e3 * first / steps, "ms", note=f"all cached: {second:.1f} s"
+                    )
             finally:
                 running.terminate()
     results.finish()

@@ -345,7 +345,9 @@ def main() -> None:
                         )
                         rates.setdefault((load.server.name, kind), []).append(best)
         for kind in kinds:
-            results.ratio(kind, rates["cluster", kind], rates["mlflow", kind], "requests/s", peer="MLflow")
+            results.ratio(
+                kind, rates["cluster", kind], rates["mlflow", kind], "requests/s", peer="MLflow"
+            )
         words = [args.cluster, "--dir", str(folder / "cluster"), "--json", "metrics", *ours.points]
         runs = map(json.loads, subprocess.check_output(words).splitlines())
         check(ours, {run["id"]: sum(curve["count"] for curve in run["curves"]) for run in runs})

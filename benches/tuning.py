@@ -78,7 +78,9 @@ def main() -> None:
     args = parser.parse_args()
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", MKL_NUM_THREADS="1")
     searches: dict[str, Any] = {"Cohort": functools.partial(cohort_values, args.cluster)}
-    searches |= {f"Optuna's {it}": functools.partial(cached, args.cache, it) for it in args.samplers}
+    searches |= {
+        f"Optuna's {it}": functools.partial(cached, args.cache, it) for it in args.samplers
+    }
     behind = 0
     with concurrent.futures.ProcessPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         for function in args.functions:

@@ -85,4 +85,7 @@ FUNCTIONS: dict[str, tuple[Callable[..., float], float, dict[str, Any]]] = {
 if __name__ == "__main__":
     compute, _, ranges = FUNCTIONS[sys.argv[1]]
     point = dict(word.split("=") for word in sys.argv[2:])
-    print("loss", compute(**{k: v if isinstance(ranges[k], list) else float(v) for k, v in point.items()}))
+    print(
+        "loss",
+        compute(**{k: v if isinstance(ranges[k], list) else float(v) for k, v in point.items()}),
+    )

@@ -22,6 +22,9 @@ from pathlib import Path
 
 import pair
 
+# `pair` has put its folder on the path.
+import results
+
 FASHION = "fashion-mnist/train.csv"
 LINEAR = "epochs = 10\nearly_stopping_patience = 10\npredictor_type = "
 # The algorithm, its file, the smaller number of rows, and its hyperparameters.
@@ -114,7 +117,7 @@ def main() -> None:
         for at, (what, limit) in enumerate((("time", 11), ("memory", 1.5))):
             small, large = (statistics.median(run[size][at] for run in rounds) for size in (0, 1))
             ratios = [run[1][at] / run[0][at] for run in rounds]
-            cells += [f"{small:.1f} → {large:.1f}", pair.results.spread(ratios)]
+            cells += [f"{small:.1f} → {large:.1f}", results.spread(ratios)]
             missed += [what] * (statistics.median(ratios) > limit)
         is_met &= not missed
         verdict = f"{' and '.join(missed)} missed" if missed else "met"

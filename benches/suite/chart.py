@@ -29,9 +29,10 @@ def draw(groups: dict[str, list[Row]]) -> str:
     def place(ratio: float) -> float:
         return LEFT + (RIGHT - LEFT) * (math.log(ratio) - low) / (high - low)
 
+    size = f'width="{WIDTH}" viewBox="0 0 {WIDTH} {bottom + 30:.0f}"'
+    font = f'font-family="sans-serif" font-size="12" fill="{INK}"'
     shapes = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 30:.0f}" '
-        f'width="{WIDTH}" font-family="sans-serif" font-size="12" fill="{INK}">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" {size} {font}>',
         '<rect width="100%" height="100%" fill="white"/>',
         text(10, 16, "How many times as fast Cohort is", 'font-size="15" font-weight="bold"'),
         text(10, 36, "Dot: the median of the rounds. Line: their range. Black mark: the target."),
@@ -50,8 +51,12 @@ def draw(groups: dict[str, list[Row]]) -> str:
             shapes.append(text(22, y, f"{row.name} – {row.peer}".replace("`", "")))
             shapes.append(line(place(min(row.values)), y, place(max(row.values)), y, colour, 2))
             if row.at_least:
-                shapes.append(line(place(row.at_least), y - 6, place(row.at_least), y + 6, TARGET, 2))
-            shapes.append(f'<circle cx="{place(row.median):.1f}" cy="{y}" r="3.5" fill="{colour}"/>')
+                shapes.append(
+                    line(place(row.at_least), y - 6, place(row.at_least), y + 6, TARGET, 2)
+                )
+            shapes.append(
+                f'<circle cx="{place(row.median):.1f}" cy="{y}" r="3.5" fill="{colour}"/>'
+            )
             shapes.append(text(WIDTH - 10, y, number(row.median), 'text-anchor="end"'))
         y += LINE / 2
     return "\n".join([*shapes, "</svg>\n"])

@@ -24,7 +24,10 @@ def describe() -> dict[str, str]:
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     system = platform.freedesktop_os_release()["PRETTY_NAME"]
     cores = len(os.sched_getaffinity(0))
-    return {"processor": processor, "machine": f"{cores} cores with {vectors}, {memory:.0f} GiB, {system}"}
+    return {
+        "processor": processor,
+        "machine": f"{cores} cores with {vectors}, {memory:.0f} GiB, {system}",
+    }
 
 
 def identity() -> str:

@@ -101,7 +101,9 @@ class Run:
     def kept(self, part: Part) -> dict[str, Any] | None:
         path = self.folder / part.name / "result.json"
         found = json.loads(path.read_text()) if path.exists() else None
-        return found if found and found["command"] == shlex.join(part.words(self.is_trial)) else None
+        return (
+            found if found and found["command"] == shlex.join(part.words(self.is_trial)) else None
+        )
 
     def measure(self, part: Part) -> None:
         folder, words = self.folder / part.name, part.words(self.is_trial)
@@ -111,7 +113,11 @@ class Run:
         places = {name: self.cache.get(name) for name in part.needs(self.is_trial)}
         places |= {"cluster": self.program, "kept": folder}
         python = self.cache.python(part.python)
-        command = [str(python), str(BENCHES / words[0]), *(it.format_map(places) for it in words[1:])]
+        command = [
+            str(python),
+            str(BENCHES / words[0]),
+            *(it.format_map(places) for it in words[1:]),
+        ]
         # The scripts choose the threads and the clusters, and Python must keep its bytecode.
         ignored = re.compile(r".*_NUM_THREADS|PYTHONDONTWRITEBYTECODE|COHORT_(DIR|CONFIG|PROJECT)")
         variables = {name: it for name, it in os.environ.items() if not ignored.fullmatch(name)}
@@ -121,7 +127,6 @@ class Run:
             variables["PYTHONPYCACHEPREFIX"] = str(self.cache.folder / "bytecode")
         if not self.is_trial and not machine.becomes_idle():
             raise Refused("other processes keep this machine busy; end them, and run this again")
-        begun = time.monotonic()
         run_script(command, variables, log)
         found = [json.loads(line) for line in lines.read_text().splitlines()]
         # A text is a false claim, and `None` the end.
@@ -132,7 +137,6 @@ class Run:
         for row in found:
             print(f"        {results.Row(**row)}", flush=True)
         result = {"command": shlex.join(words), "date": time.strftime("%F"), "rows": found}
-        result["seconds"] = round(time.monotonic() - begun)
         (folder / "result.new").write_text(json.dumps(result))
         (folder / "result.new").rename(folder / "result.json")
 

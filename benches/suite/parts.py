@@ -64,7 +64,10 @@ PARTS = [
     ),
     pytorch("cost", "own_recovery.py cost", "--rounds 9", "--rounds 1 --batch 1"),
     pytorch(
-        "goodput", "own_recovery.py goodput --only spare,torchft", "--faults 3", "--faults 1 --batch 1"
+        "goodput",
+        "own_recovery.py goodput --only spare,torchft",
+        "--faults 3",
+        "--faults 1 --batch 1",
     ),
     pytorch("saves", "checkpoint.py --program", "--rounds 5", "--rounds 1"),
     pytorch("checkpoints", "checkpoint.py --alone", "", "--rounds 1"),
@@ -105,10 +108,20 @@ PARTS = [
         "--rounds 1",
     ),
     Part(
-        "drift", "evidently", "monitor_drift.py {data}/flights-3m.parquet --only speed", "", "--turns 1"
+        "drift",
+        "evidently",
+        "monitor_drift.py {data}/flights-3m.parquet --only speed",
+        "",
+        "--turns 1",
     ),
     pytorch("images", "data.py", "--rounds 3 --images 30000", "--rounds 1 --images 100"),
-    Part("features", "feast", "features.py {cluster} reads", "", "--records 100 --seconds 1 --rounds 1"),
+    Part(
+        "features",
+        "feast",
+        "features.py {cluster} reads",
+        "",
+        "--records 100 --seconds 1 --rounds 1",
+    ),
     Part(
         "joins",
         "feast",

@@ -15,32 +15,67 @@ from . import BENCHES, ROOT, Refused
 
 # Flows and monitors run from the checkout, with the packages that the program would install.
 OWN = [f"-r{ROOT}/python/cohort/{name}/requirements.txt" for name in ("flows", "monitor")]
-# For each environment the peers, whose versions the document names, and the other packages.
-ENVIRONMENTS = {
-    "pytorch": (
-        "torch torchvision==0.29.* transformers==5.27.* peft==0.22.* torchft==0.2.* "
-        "gluonts[torch]==0.17.* optuna==5.1.*",
-        "blake3 pandas pillow pyarrow scipy sentencepiece opentelemetry-sdk==1.39.* "
-        "opentelemetry-exporter-otlp-proto-http==1.39.*".split(),
-    ),
-    "tables": (
-        "pandas==3.1.* scikit-learn==1.9.* faiss-cpu==1.16.* myfm==0.4.* fasttext-numpy2==0.10.* "
-        "xgboost-cpu==3.2.* mosec==0.9.* fastapi==0.170.*",
-        [*OWN, *"grpcio pillow pip playwright pyarrow setuptools<80 uvicorn[standard]".split()],
-    ),
-    "automl": (
-        "autogluon.tabular[lightgbm,catboost,xgboost,fastai]==1.6.* flaml[automl]==2.8.*",
-        ["pip", "pyarrow", "rdata", "xgboost-cpu"],
-    ),
-    "feast": ("feast==0.69.*", ["boto3", "duckdb"]),
-    "evidently": ("evidently==0.7.*", [*OWN, "pandas<3", "pyarrow"]),
-    "mlflow": ("mlflow==3.18.*", []),
+# The peers in each environment. The document names their versions.
+PEERS = {
+    "pytorch": [
+        "torch",
+        "torchvision==0.29.*",
+        "transformers==5.27.*",
+        "peft==0.22.*",
+        "torchft==0.2.*",
+        "gluonts[torch]==0.17.*",
+        "optuna==5.1.*",
+    ],
+    "tables": [
+        "pandas==3.1.*",
+        "scikit-learn==1.9.*",
+        "faiss-cpu==1.16.*",
+        "myfm==0.4.*",
+        "fasttext-numpy2==0.10.*",
+        "xgboost-cpu==3.2.*",
+        "mosec==0.9.*",
+        "fastapi==0.170.*",
+    ],
+    "automl": [
+        "autogluon.tabular[lightgbm,catboost,xgboost,fastai]==1.6.*",
+        "flaml[automl]==2.8.*",
+    ],
+    "feast": ["feast==0.69.*"],
+    "evidently": ["evidently==0.7.*"],
+    "mlflow": ["mlflow==3.18.*"],
 }
+# For torchft.
+TELEMETRY = ["opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"]
+OTHERS = {
+    "pytorch": ["blake3", "pandas", "pillow", "pyarrow", "scipy", "sentencepiece", *TELEMETRY],
+    "tables": [
+        *OWN,
+        "grpcio",
+        "pillow",
+        "pip",
+        "playwright",
+        "pyarrow",
+        "setuptools<80",
+        "uvicorn[standard]",
+    ],
+    "automl": ["pip", "pyarrow", "rdata", "xgboost-cpu"],
+    "feast": ["boto3", "duckdb"],
+    "evidently": [*OWN, "pandas<3", "pyarrow"],
+}
+ENVIRONMENTS = {name: peers + OTHERS.get(name, []) for name, peers in PEERS.items()}
 WITH_PYTORCH = ("pytorch", "automl")
 # Its sources have llama.cpp. The build of conda-forge has no AVX2, and would be too easy to beat.
 LLAMA = "0.3.38"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-DATA_SETS = "adult fashion-mnist movielens shuttle debian-sections reviews flights".split()
+DATA_SETS = [
+    "adult",
+    "fashion-mnist",
+    "movielens",
+    "shuttle",
+    "debian-sections",
+    "reviews",
+    "flights",
+]
 # A program or a file, and its package in Debian.
 SYSTEM = {
     "c++": "g++",
@@ -97,13 +132,13 @@ class Cache:
 
     def versions(self) -> dict[str, str]:
         found = {"llama.cpp of llama-cpp-python": LLAMA}
-        for name, (peers, _) in ENVIRONMENTS.items():
+        for name, peers in PEERS.items():
             listing = [self.uv, "pip", "list", "-q", "--format=json", f"-p{self.python(name)}"]
             have = {
                 it["name"].lower(): it["version"]
                 for it in json.loads(subprocess.check_output(listing))
             }
-            for peer in (it.split("[")[0].split("=")[0] for it in peers.split()):
+            for peer in (it.split("[")[0].split("=")[0] for it in peers):
                 found[peer] = have[peer.replace(".", "-")]
         return found
 
@@ -127,8 +162,7 @@ class Cache:
         if folder.name in WITH_PYTORCH:
             # uv links files to its cache, so a second PyTorch takes no room.
             run("env", f"UV={self.uv}", "bash", BENCHES / "install-pytorch.sh", folder)
-        peers, others = ENVIRONMENTS[folder.name]
-        self._packages(folder, *peers.split(), *others)
+        self._packages(folder, *ENVIRONMENTS[folder.name])
 
     def _llama_sources(self, folder: Path) -> Path:
         """Also installs CMake and Ninja in `folder/tools`."""
@@ -163,7 +197,9 @@ class Cache:
         shutil.rmtree(folder / "model")
 
     def _data(self, folder: Path) -> None:
-        run(self.python("tables"), ROOT / "examples/algorithms/fetch.py", *DATA_SETS, "--to", folder)
+        run(
+            self.python("tables"), ROOT / "examples/algorithms/fetch.py", *DATA_SETS, "--to", folder
+        )
         run("npm", "pack", "--silent", "vega-datasets@3.2.1", folder=folder)
         [package] = folder.glob("vega-datasets-*.tgz")
         with tarfile.open(package) as archive:

@@ -9,7 +9,8 @@ from results import Row
 
 from . import ROOT, Refused
 
-# Each must occur once in its page, with any text in the place of a name.
+FIGURE = r"\d[\d.]*(?: to \d[\d.]*)?"
+# Each must occur once in its page, with a figure in the place of each name.
 SENTENCES = {
     "README.md": [
         "In {seconds} s on ten public tables, its mean rank is {rank}, against {AutoGluon} for AutoGluon and {FLAML} for FLAML.",
@@ -75,9 +76,8 @@ def figures(measured: dict[str, Any], parts: dict[str, list[Row]]) -> dict[str, 
 def fill(page: str, values: dict[str, str]) -> str:
     text = (ROOT / page).read_text()
     for sentence in SENTENCES[page]:
-        figure = r"\d[\d.]*(?: to \d[\d.]*)?"
         pattern = re.escape(sentence).replace(r"\{processor\}", "[^,\n]+")
-        found = list(re.finditer(re.sub(r"\\\{\w+\\\}", lambda _: figure, pattern), text))
+        found = list(re.finditer(re.sub(r"\\\{\w+\\\}", lambda _: FIGURE, pattern), text))
         if len(found) != 1:
             advice = f"expected once; change it in {__file__}, too"
             raise Refused(f"{page} has `{sentence}` {len(found)} times, {advice}")
