@@ -19,6 +19,8 @@ TEMPLATE = Path(__file__).with_name("page.txt")
 # As `wc -w` counts them.
 WORDS_MAX = 4000
 ROUNDS_MIN = 3
+# What such a build has in the place of its commit.
+DEVELOPMENT = ("debug build", "development")
 
 
 def rows_of(measured: dict[str, Any]) -> dict[str, list[Row]]:
@@ -107,7 +109,7 @@ def render(measured: dict[str, Any]) -> dict[Path, str]:
 def write(measured: dict[str, Any], folder: Path) -> None:
     """Only a real run of a release build may change the repository."""
     if folder == ROOT:
-        if measured["is_trial"] or measured["commit"] == "debug build":
+        if measured["is_trial"] or measured["commit"] in DEVELOPMENT:
             raise Refused("these results are of a trial or a development build; run benches/all")
         for rows in rows_of(measured).values():
             if few := [it.name for it in rows if it.peer and len(it.ours) < ROUNDS_MIN]:

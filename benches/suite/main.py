@@ -56,7 +56,7 @@ def commit_of(program: Path, is_trial: bool) -> str:
     found = re.fullmatch(r"cluster \S+ \((.*)\)\n", printed.stdout)
     if not found:
         raise Refused(f"`{program} --version` does not print `cluster VERSION (COMMIT)`")
-    if found[1] == "debug build" and not is_trial:
+    if found[1] in document.DEVELOPMENT and not is_trial:
         raise Refused(f"`{program}` is a development build; leave out --program, or add --trial")
     return found[1]
 
