@@ -54,6 +54,7 @@ mod spares;
 mod starting;
 mod tracking;
 mod train;
+mod usage;
 pub(crate) mod wait;
 mod watchdog;
 mod workers;
@@ -88,6 +89,7 @@ pub struct Leader {
     /// The time of the present decision.
     now: Millis,
     index: Index,
+    usage: usage::Usage,
     owners: Owners,
     ledger: ledger::Ledger,
     watches: events::Watches,
@@ -149,6 +151,7 @@ impl Leader {
             node,
             since: now,
             now,
+            usage: usage::Usage::new(index.placed()),
             index,
             owners,
             ledger: ledger::Ledger::new(records),
@@ -329,6 +332,7 @@ impl Leader {
         if reach == Reach::Cluster {
             self.due.extend(self.index.placed().map(|workload| workload.id.clone()));
             self.starting.clone_from(&self.due);
+            debug_assert_eq!(self.usage, usage::Usage::new(self.index.placed()));
             let overdue = self.index.queue().filter(|workload| workload.overdue(now).is_some());
             self.due.extend(overdue.map(|workload| workload.id.clone()));
             self.is_settled = false;

@@ -127,7 +127,7 @@ def of_clean(db: Database, found: table.Table, clean: Path) -> str:
 
 def trimmed(sql: str) -> str:
     # Twice as fast as trimming all.
-    has_space = f"starts_with({sql}, ' ') OR ends_with({sql}, ' ')"
+    has_space = f"{sql} = '' OR starts_with({sql}, ' ') OR ends_with({sql}, ' ')"
     return f"CASE WHEN {has_space} THEN nullif(trim({sql}), '') ELSE {sql} END"
 
 
@@ -147,7 +147,8 @@ def of_parquet(
             selected.append(aliased(at, cast(f"([{each}]::VARCHAR[])[file + 1]", column)))
             continue
         place = places[name] if name in places else cells[at]
-        sql, kind = typed(f"t{place}", list(stored.values())[place])
+        cell, held = f"t{place}", list(stored.values())[place]
+        sql, kind = (cell, "text") if held == "VARCHAR" else typed(cell, held)
         sql = trimmed(sql) if kind == "text" else sql
         sql = f"CAST({sql} AS {TYPES[column['type']]})"
         selected.append(aliased(at, [sql, zones.offset_in(zone, sql)] if zone else [sql]))

@@ -15,9 +15,10 @@ use super::Leader;
 use super::backfill::{Head, Stay};
 use super::index::Workload;
 use super::preempt::{Claim, Victim};
-use super::queue::{Entry, Shapes};
+use super::queue::{Capacity, Entry, Shapes};
 use super::room::{self, Asks, Room, Rooms, place};
-use super::shares::{Usage, over_quota};
+use super::shares::{Holder, over_quota};
+use super::usage::Usage;
 use crate::decision::Millis;
 use crate::text::count;
 
@@ -70,9 +71,11 @@ impl Waits {
 pub(super) struct Cycle<'a> {
     leader: &'a Leader,
     /// Absent: nobody can preempt, and there are no quotas.
-    usage: Option<&'a Usage<'a>>,
+    usage: Option<&'a Usage>,
+    holders: OnceCell<Vec<Holder<'a>>>,
     /// What is free now.
     pub(super) rooms: Rooms,
+    available: Shapes,
     /// What is free when the workloads that are ending have ended, without what is kept for those that wait for it.
     soon: OnceCell<Rooms>,
     has_kept: bool,
@@ -83,17 +86,18 @@ pub(super) struct Cycle<'a> {
     pub(super) gives: BTreeMap<Name, u32>,
     candidates: usize,
     searches: usize,
-    pub(super) shapes: Shapes,
+    pub(super) capacity: Capacity,
 }
 
 impl<'a> Cycle<'a> {
-    pub(super) fn new(leader: &'a Leader, usage: Option<&'a Usage<'a>>) -> Self {
+    pub(super) fn new(leader: &'a Leader, usage: Option<&'a Usage>) -> Self {
         let (soon, has_kept, heads, holder, gives, candidates, searches) = Default::default();
-        let (rooms, shapes) = (leader.rooms(), Shapes::default());
         Self {
             leader,
             usage,
-            rooms,
+            holders: OnceCell::new(),
+            rooms: leader.rooms(),
+            available: Shapes::default(),
             soon,
             has_kept,
             heads,
@@ -101,7 +105,7 @@ impl<'a> Cycle<'a> {
             gives,
             candidates,
             searches,
-            shapes,
+            capacity: Capacity::default(),
         }
     }
 
@@ -160,9 +164,9 @@ impl<'a> Cycle<'a> {
     fn try_to_start(&mut self, entry: &Entry<'a>, now: Millis) -> Step {
         let (leader, workload) = (self.leader, entry.workload);
         let (asks, needs) = (workload.asks(), workload.tasks().0);
-        let available = room::total(&self.rooms, &|_, room| room.fits(&asks));
+        let available = self.available.fit(&asks, self.rooms.values());
         let is_first = !self.heads.iter().any(|head| head.competes(&self.rooms, &asks));
-        let is_above = |usage: &Usage<'_>| usage.lowest.is_some_and(|it| it < workload.priority());
+        let is_above = |usage: &Usage| usage.has_below(workload.priority());
         let may_preempt = is_first || entry.is_guaranteed() || self.usage.is_some_and(is_above);
         // Behind others, it would get fewer of the GPUs that it would like than in its turn.
         let likes_gpus = || workload.prefers().is_some_and(|size| size.gpus > asks.gpus);
@@ -205,9 +209,9 @@ impl<'a> Cycle<'a> {
             false => Waits::for_slots(lacking()),
         };
         let claim = Claim { workload, is_guaranteed: entry.is_guaranteed(), quota };
-        let (nobody, lacks) = (Usage::default(), needs.saturating_sub(available.min(allowed)));
-        let usage = self.usage.unwrap_or(&nobody);
-        let ask_back = || leader.ask_back(claim, usage, lacks, allowed < needs);
+        let lacks = needs.saturating_sub(available.min(allowed));
+        let holders = || self.holders.get_or_init(|| leader.holders()).as_slice();
+        let ask_back = || leader.ask_back(claim, holders, lacks, allowed < needs);
         if let Some(gives) = (is_first && lacks > 0).then(ask_back).flatten() {
             let waits = waits();
             self.gives = gives;
@@ -217,7 +221,10 @@ impl<'a> Cycle<'a> {
         let has_turn = promised.len() < PROMISED_MAX || promised.contains(&workload.id);
         let searches = self.usage.is_some() && may_preempt && self.searches < SEARCHES_MAX;
         let fits = |name: &Name, room: &Room| self.fits((name, room), &asks, stay);
-        if searches && let Some(victim) = claim.victim(usage, self.soon(), &fits) {
+        if searches
+            && claim.has_rights(leader.usage())
+            && let Some(victim) = claim.victim(leader.usage(), holders(), self.soon(), &fits)
+        {
             if has_turn {
                 return Step::Preempt(victim);
             }
@@ -330,7 +337,7 @@ impl Cycle<'_> {
             let none = Waits { is_recorded: leader.is_past_grace(now), ..Waits::for_slots(text) };
             return Some(kept_back.unwrap_or(none));
         }
-        if self.shapes.could_run(leader, workload) {
+        if self.capacity.could_run(leader, workload) {
             return kept_back.filter(|waits| waits.cause == Cause::Soon);
         }
         let (asks, needs) = (workload.asks(), workload.tasks().0);

@@ -79,6 +79,7 @@ impl Leader {
         let workload = Workload::from(record);
         draft.put(workload.key(), &*workload);
         self.charge(draft, &workload);
+        self.usage.replace(self.index.get(&workload.id), &workload);
         self.index.set(workload.clone());
         let ended = self.options.retention_ms.and(workload.status.ended_ms);
         self.ended.extend(ended.map(|ended| (ended, workload.id.clone())));

@@ -21,7 +21,7 @@ impl Leader {
     /// The queue, and what the projects use.
     pub fn queue(&self, now: Millis) -> QueueView {
         let usage = self.usage_for_queue();
-        let mut cycle = Cycle::new(self, usage.as_ref());
+        let mut cycle = Cycle::new(self, usage);
         let mut waiting = Vec::new();
         let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
             let Asks { cpus, memory, gpus, hosts, .. } = workload.asks();
@@ -41,7 +41,7 @@ impl Leader {
                 reason,
             });
         };
-        for entry in self.ordered_queue(usage.as_ref(), usize::MAX, now) {
+        for entry in self.ordered_queue(usage, &mut cycle.capacity, usize::MAX, now) {
             let why = self.why(&mut cycle, &entry, now);
             add(entry.workload, entry.workload.tasks().0, why);
         }
@@ -67,7 +67,7 @@ impl Leader {
             Step::Preempt(_) => return (Cause::Soon, "others are being preempted for it".into()),
             Step::Wait(waits) => Some(waits),
             Step::Behind => self.is_unready(workload, now).or_else(|| {
-                let is_large = cycle.rooms.is_empty() || !cycle.shapes.could_run(self, workload);
+                let is_large = cycle.rooms.is_empty() || !cycle.capacity.could_run(self, workload);
                 is_large.then(|| cycle.is_out_of_reach(workload, now)).flatten()
             }),
         };
@@ -103,7 +103,7 @@ impl Leader {
     fn shares(&self, waiting: &[Waiting]) -> Vec<Share> {
         let usage = self.usage();
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
-        let known = self.terms.keys().map(String::as_str).chain(usage.projects.keys().copied());
+        let known = self.terms.keys().map(String::as_str).chain(usage.projects());
         counts.extend(known.map(|project| (project, 0)));
         waiting.iter().for_each(|it| *counts.entry(&it.project).or_default() += 1);
         let share = |(project, waiting): (&str, u32)| {
@@ -113,7 +113,7 @@ impl Leader {
                 quota: self.quota(project),
                 cpus: used.cores(),
                 gpus: used.gpus,
-                running: usage.of(project).len() as u32,
+                running: usage.running(project),
                 waiting,
             }
         };

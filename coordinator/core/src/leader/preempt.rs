@@ -17,7 +17,8 @@ use api::records::Phase;
 use super::Leader;
 use super::index::Workload;
 use super::room::{self, Fits, Room, Rooms};
-use super::shares::{Holder, Usage};
+use super::shares::Holder;
+use super::usage::Usage;
 use super::workers::Worker;
 use crate::draft::Draft;
 
@@ -44,6 +45,13 @@ pub(super) fn called(other: &Workload, by: &Workload) -> String {
 }
 
 impl Claim<'_> {
+    /// False if it can preempt nobody. That is quick to find out.
+    pub(super) fn has_rights(&self, usage: &Usage) -> bool {
+        self.is_guaranteed
+            || usage.has_below(self.workload.priority())
+            || usage.is_overtaken(self.workload)
+    }
+
     fn may_preempt(&self, holder: &Holder<'_>) -> bool {
         let (other, yields) = (holder.workload, holder.workload.yields_to(self.workload));
         match (other.project() == self.workload.project(), holder.is_guaranteed) {
@@ -57,13 +65,14 @@ impl Claim<'_> {
     /// is free without those that end anyway. `fits`: how many of its tasks a worker may get.
     pub(super) fn victim(
         &self,
-        usage: &Usage<'_>,
+        usage: &Usage,
+        holders: &[Holder<'_>],
         rooms: &Rooms,
         fits: Fits<'_>,
     ) -> Option<Victim> {
         let Self { workload, quota, .. } = *self;
-        let all = usage.projects.values().flatten();
-        let mut candidates: Vec<&Holder<'_>> = all.filter(|it| self.may_preempt(it)).collect();
+        let mut candidates: Vec<&Holder<'_>> =
+            holders.iter().filter(|it| self.may_preempt(it)).collect();
         if candidates.is_empty() {
             return None;
         }
@@ -126,17 +135,19 @@ impl Leader {
         }
         let is_guaranteed = endpoint.each().is_guaranteed(quota, usage.kept_from(endpoint, quota));
         let claim = Claim { workload: endpoint, is_guaranteed, quota };
-        let Some(victim) = claim.victim(&usage, &rooms, &fits) else { return false };
+        let Some(victim) = claim.victim(usage, &self.holders(), &rooms, &fits) else {
+            return false;
+        };
         self.preempt(draft, victim);
         true
     }
 
     /// How many ranks each elastic job gives up, if together they have as many as a workload `lacks`. Slots that are about
     /// to become free anyway are not asked for. `is_own`: only ranks of its own project help.
-    pub(super) fn ask_back(
+    pub(super) fn ask_back<'a>(
         &self,
         claim: Claim<'_>,
-        usage: &Usage<'_>,
+        holders: impl Fn() -> &'a [Holder<'a>],
         lacks: u32,
         is_own: bool,
     ) -> Option<BTreeMap<Name, u32>> {
@@ -144,7 +155,7 @@ impl Leader {
         let gives = |job: &Workload| {
             let is_lower = job.priority() <= claim.workload.priority();
             let is_it = |holder: &Holder<'_>| holder.is_guaranteed && holder.workload.id == job.id;
-            let borrows = || !usage.of(job.project()).iter().any(is_it);
+            let borrows = || !holders().iter().any(is_it);
             let mut workers = job.gang().iter().filter_map(|it| self.workers.get(&it.worker));
             let is_any = hosts.is_any() && !self.is_strict;
             (is_any

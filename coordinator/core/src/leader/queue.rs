@@ -7,6 +7,7 @@
 //!    project, so that a large one is not displaced each time that a small one ends.
 //! 5. The time of submission.
 
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +17,12 @@ use api::records::KIND_REPLICAS;
 
 use super::Leader;
 use super::index::Workload;
-use super::room::Asks;
-use super::shares::{Amount, Usage, over_quota};
+use super::room::{Asks, Room};
+use super::shares::{Amount, over_quota};
+use super::usage::Usage;
 use crate::decision::Millis;
 
-/// Shapes of tasks whose room in the whole cluster is remembered. A queue has few.
+/// Shapes of tasks whose room is remembered. A queue has few.
 const SHAPES_MAX: usize = 32;
 
 /// What the leader remembers about the queue. A new leader finds it out again.
@@ -75,29 +77,38 @@ impl Entry<'_> {
     }
 }
 
-/// How many tasks of a shape the cluster could run beside its endpoints.
+/// How many tasks of each shape fit into rooms that do not change.
 #[derive(Default)]
 pub(super) struct Shapes(Vec<(Asks, u32)>);
 
 impl Shapes {
+    pub(super) fn fit<'a>(&mut self, asks: &Asks, rooms: impl Iterator<Item = &'a Room>) -> u32 {
+        let known = self.0.iter().find(|(shape, _)| shape == asks).map(|(_, tasks)| *tasks);
+        known.unwrap_or_else(|| {
+            let tasks = rooms.map(|room| room.fits(asks)).fold(0, u32::saturating_add);
+            self.0.truncate(SHAPES_MAX);
+            self.0.push((asks.clone(), tasks));
+            tasks
+        })
+    }
+}
+
+/// What the cluster could run beside its endpoints.
+#[derive(Default)]
+pub(super) struct Capacity(OnceCell<Vec<Room>>, Shapes);
+
+impl Capacity {
     /// Whether the workload could run once the others have ended.
     pub(super) fn could_run(&mut self, leader: &Leader, workload: &Workload) -> bool {
-        let asks = workload.asks();
-        let known = self.0.iter().find(|(shape, _)| *shape == asks).map(|(_, tasks)| *tasks);
-        let tasks = known.unwrap_or_else(|| {
-            let tasks = leader.fit_beside_endpoints(&asks);
-            self.0.truncate(SHAPES_MAX);
-            self.0.push((asks, tasks));
-            tasks
-        });
-        workload.tasks().0 <= tasks
+        let rooms = self.0.get_or_init(|| leader.rooms_beside_endpoints());
+        workload.tasks().0 <= self.1.fit(&workload.asks(), rooms.iter())
     }
 }
 
 impl Leader {
     /// What runs, if the order or the rights of queued workloads depend on it. They do not for one team that uses no
     /// priorities, and then the leader saves the time.
-    pub(super) fn usage_for_queue(&self) -> Option<Usage<'_>> {
+    pub(super) fn usage_for_queue(&self) -> Option<&Usage> {
         let mut firsts = self.index.queues().filter_map(|(_, mut queue)| queue.next());
         let is_plain = firsts.next().is_none_or(|first| self.is_equal_to_all(first.priority()))
             && firsts.next().is_none();
@@ -107,11 +118,12 @@ impl Leader {
     /// The first `most` workloads of each project, in their order.
     pub(super) fn ordered_queue(
         &self,
-        usage: Option<&Usage<'_>>,
+        usage: Option<&Usage>,
+        capacity: &mut Capacity,
         most: usize,
         now: Millis,
     ) -> Vec<Entry<'_>> {
-        let (mut entries, mut shapes) = (Vec::new(), Shapes::default());
+        let mut entries = Vec::new();
         let size = self.workers.values().filter(|worker| !worker.is_lost);
         let size = size.fold(Amount::whole(1, 1), |sum, worker| {
             sum + Amount::whole(worker.slots, worker.resources.gpus.len() as u32)
@@ -131,7 +143,7 @@ impl Leader {
                 let could_start = |workload: &Workload| {
                     workload.gang().is_empty()
                         && workload.back_off(now).is_none()
-                        && shapes.could_run(self, workload)
+                        && capacity.could_run(self, workload)
                 };
                 self.weigh(project, &mut entries[start..], usage, size, could_start);
             }
@@ -142,7 +154,7 @@ impl Leader {
             && entries.iter().filter(|entry| is_promised(entry)).count()
                 < self.queue_state.promised.len()
         {
-            return self.ordered_queue(usage, usize::MAX, now);
+            return self.ordered_queue(usage, capacity, usize::MAX, now);
         }
         if usage.is_some() || !self.queue_state.promised.is_empty() {
             entries.sort_by_cached_key(|entry| {
@@ -159,25 +171,19 @@ impl Leader {
         &self,
         project: &str,
         entries: &mut [Entry<'_>],
-        usage: &Usage<'_>,
+        usage: &Usage,
         size: Amount,
         mut could_start: impl FnMut(&Workload) -> bool,
     ) {
         let quota = self.quota(project);
         let weight = quota.weight.map_or(1, |weight| u64::from(weight.get()));
         // Of what cannot be preempted; of the entries so far that fit into the quota; of all that may start.
-        let mut fixed = usage.sum(project, |other| !other.is_preemptible());
+        let mut fixed = usage.sum(project, |class| !class.is_preemptible);
         let (mut within, mut asked) = (Amount::default(), Amount::default());
         let (mut first, mut share) = (None, 0_u64);
-        let mut known: Option<(i32, Amount)> = None;
         for entry in entries.iter_mut().filter(|entry| !entry.is_barred()) {
             let (workload, needs) = (entry.workload, entry.workload.needs());
-            let is_overtaken = usage.overtaken.contains(&workload.digest());
-            let kept = match known {
-                Some((priority, kept)) if priority == workload.priority() && !is_overtaken => kept,
-                _ => usage.kept_from(workload, quota),
-            };
-            known = (!is_overtaken).then_some((workload.priority(), kept));
+            let kept = usage.kept_from(workload, quota);
             let fits = needs.fits(quota, kept + within) > 0;
             let is_allowed = match quota.borrows() {
                 true => workload.is_preemptible() || needs.fits(quota, fixed) > 0,

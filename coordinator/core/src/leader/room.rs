@@ -239,9 +239,11 @@ impl Leader {
 
     /// Whether a workload takes endpoint slots, on whichever worker it runs.
     pub(super) fn takes_endpoint_slots(&self, workload: &Workload) -> bool {
-        !self.workers.is_empty()
-            && self.workers.values().all(|worker| worker.resources.endpoint_slots > 0)
-            && workload.asks().is_small
+        workload.asks().is_small && self.all_have_endpoint_slots()
+    }
+
+    fn all_have_endpoint_slots(&self) -> bool {
+        !self.workers.is_empty() && self.workers.values().all(|it| it.resources.endpoint_slots > 0)
     }
 
     /// "2 slots with 1 GPU", or "1 endpoint slot".
@@ -281,39 +283,44 @@ impl Leader {
     /// What is free when the workloads that are ending have ended, and the spares.
     pub(super) fn rooms_soon(&self) -> Rooms {
         let taking = self.workers.iter().filter(|(_, worker)| worker.takes_tasks());
-        let empty = taking.map(|(name, it)| (name.clone(), self.room_of(it)));
-        let mut rooms: Rooms = empty.collect();
-        for workload in self.index.placed().filter(|workload| !workload.is_ending()) {
-            shift(&mut rooms, workload, Room::take, &|_, _| 0, 0);
-        }
-        rooms
-    }
-
-    /// How many tasks that need this would fit on all workers if they were empty. Workers that are disconnected
-    /// or being checked count: they are expected back soon.
-    pub(super) fn fit_in_all(&self, asked: &Asks) -> u32 {
-        self.fit_beside(asked, |_| false)
-    }
-
-    /// The same without the slots of endpoints, which do not end by themselves, and the endpoint slots of apps.
-    pub(super) fn fit_beside_endpoints(&self, asked: &Asks) -> u32 {
-        self.fit_beside(asked, |task| {
-            self.index.is_endpoint(&task.workload)
-                || self.index.get(&task.workload).is_some_and(|it| self.takes_endpoint_slots(it))
-        })
-    }
-
-    fn fit_beside(&self, asked: &Asks, stays: impl Fn(&TaskId) -> bool) -> u32 {
-        let is_expected = |w: &&Worker| !w.is_lost && !w.is_leaving && !w.health.has_failed();
-        let fits = |worker: &Worker| {
+        let filled = taking.map(|(name, worker)| {
             let mut room = self.room_of(worker);
-            let staying = worker.tasks.iter().filter(|(id, _)| stays(id));
-            for (id, task) in staying {
+            self.usage.fill(name, &mut room);
+            (name.clone(), room)
+        });
+        filled.collect()
+    }
+
+    /// How many tasks that need this would fit on all workers if they were empty.
+    pub(super) fn fit_in_all(&self, asked: &Asks) -> u32 {
+        self.expected().map(|worker| self.room_of(worker).fits(asked)).sum()
+    }
+
+    /// The same in [`Self::rooms_beside_endpoints`].
+    pub(super) fn fit_beside_endpoints(&self, asked: &Asks) -> u32 {
+        self.rooms_beside_endpoints().iter().map(|room| room.fits(asked)).sum()
+    }
+
+    /// What is free beside the endpoints, which do not end by themselves, and the apps in endpoint slots.
+    pub(super) fn rooms_beside_endpoints(&self) -> Vec<Room> {
+        let has_slots = self.all_have_endpoint_slots();
+        let stays = |task: &TaskId| {
+            self.index.is_endpoint(&task.workload)
+                || has_slots && self.index.get(&task.workload).is_some_and(|it| it.asks().is_small)
+        };
+        let room = |worker: &Worker| {
+            let mut room = self.room_of(worker);
+            for (id, task) in worker.tasks.iter().filter(|(id, _)| stays(id)) {
                 room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
             }
-            room.fits(asked)
+            room
         };
-        self.workers.values().filter(is_expected).map(fits).sum()
+        self.expected().map(room).collect()
+    }
+
+    /// Workers that are disconnected or being checked count: they are expected back soon.
+    fn expected(&self) -> impl Iterator<Item = &Worker> {
+        self.workers.values().filter(|it| !it.is_lost && !it.is_leaving && !it.health.has_failed())
     }
 }
 

@@ -15,7 +15,6 @@ use super::Leader;
 use super::cycle::{Cycle, Step};
 use super::index::Workload;
 use super::preempt::Victim;
-use super::queue::Entry;
 use super::room;
 use crate::decision::Millis;
 use crate::draft::Draft;
@@ -107,8 +106,8 @@ impl Leader {
     /// Goes along the queue until something is to be written.
     fn look(&self, draft: &mut Draft, now: Millis, most: usize) -> Found {
         let usage = self.usage_for_queue();
-        let queue = self.ordered_queue(usage.as_ref(), most, now);
-        let (mut cycle, mut found) = (Cycle::new(self, usage.as_ref()), Found::default());
+        let (mut cycle, mut found) = (Cycle::new(self, usage), Found::default());
+        let queue = self.ordered_queue(usage, &mut cycle.capacity, most, now);
         let mut told = BTreeSet::new();
         for entry in &queue {
             let workload = entry.workload;
@@ -153,12 +152,12 @@ impl Leader {
             }
         }
         if !self.terms.is_empty() {
-            let project = |entry: &Entry<'_>| entry.workload.project().to_owned();
             let barred = queue.iter().filter(|entry| entry.is_barred());
-            found.barred = barred.map(project).collect();
+            let mut barred: BTreeSet<&str> = barred.map(|entry| entry.workload.project()).collect();
             for entry in queue.iter().filter(|entry| !entry.is_barred()) {
-                found.barred.remove(entry.workload.project());
+                barred.remove(entry.workload.project());
             }
+            found.barred = barred.into_iter().map(str::to_owned).collect();
         }
         found.heads = cycle.heads.iter().map(|head| head.workload.clone()).collect();
         Found { gives: cycle.gives, ..found }

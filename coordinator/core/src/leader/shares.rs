@@ -4,7 +4,8 @@
 //! there. All others *borrow*. Nothing of this is recorded: it follows from the quotas and the gangs.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::iter::Sum;
 use std::ops::{Add, Sub};
 
 use api::protocol::events::ModelFact;
@@ -15,6 +16,7 @@ use serde_json::Value;
 
 use super::Leader;
 use super::index::Workload;
+use super::usage::Usage;
 use crate::decision::Refusal;
 use crate::kinds::Kind;
 use crate::kinds::team::Project;
@@ -68,6 +70,12 @@ impl Sub for Amount {
     fn sub(self, other: Self) -> Self {
         let (cpus, gpus) = (self.cpus, self.gpus);
         Self { cpus: cpus.saturating_sub(other.cpus), gpus: gpus.saturating_sub(other.gpus) }
+    }
+}
+
+impl Sum for Amount {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), Add::add)
     }
 }
 
@@ -152,6 +160,12 @@ impl Workload {
         self.gang().iter().filter(|place| !self.status.completed.contains(&place.rank))
     }
 
+    /// What these count.
+    pub(super) fn uses(&self) -> Amount {
+        let cpus = self.each().cpus;
+        self.places().map(|place| Amount { cpus, gpus: place.gpus.len() as u64 }).sum()
+    }
+
     /// Whether its tasks are about to end.
     pub(super) fn is_ending(&self) -> bool {
         let status = &self.status;
@@ -179,59 +193,6 @@ pub(super) struct Holder<'a> {
     pub(super) workload: &'a Workload,
     pub(super) uses: Amount,
     pub(super) is_guaranteed: bool,
-}
-
-/// What runs, by project.
-#[derive(Debug, Default)]
-pub(super) struct Usage<'a> {
-    pub(super) projects: BTreeMap<&'a str, Vec<Holder<'a>>>,
-    /// The digests of the workloads that some of them have overtaken.
-    pub(super) overtaken: BTreeSet<u64>,
-    /// The lowest of their priorities.
-    pub(super) lowest: Option<i32>,
-}
-
-impl<'a> Usage<'a> {
-    pub(super) fn of(&self, project: &str) -> &[Holder<'a>] {
-        self.projects.get(project).map_or(&[], Vec::as_slice)
-    }
-
-    /// What some workloads of a project use.
-    pub(super) fn sum(&self, project: &str, counts: impl Fn(&Workload) -> bool) -> Amount {
-        let counted = self.of(project).iter().filter(|holder| counts(holder.workload));
-        counted.fold(Amount::default(), |sum, holder| sum + holder.uses)
-    }
-
-    /// What a workload cannot take from others of its project.
-    pub(super) fn kept_from(&self, workload: &Workload, quota: Quota) -> Amount {
-        let all = self.of(workload.project()).iter();
-        all.filter(|holder| !holder.workload.yields_to(workload)).fold(
-            Amount::default(),
-            |sum, Holder { workload, uses, .. }| {
-                // Otherwise one elastic job would fill the quota for as long as it runs.
-                let shrinks = !quota.borrows() && workload.is_group();
-                sum + if shrinks { workload.needs() } else { *uses }
-            },
-        )
-    }
-
-    /// If the quota is a limit for the workload: what counts against it.
-    pub(super) fn limited(&self, workload: &Workload, quota: Quota) -> Option<Amount> {
-        let counts = |other: &Workload| !quota.borrows() || !other.is_preemptible();
-        counts(workload).then(|| self.sum(workload.project(), counts))
-    }
-
-    /// How many more tasks the quota allows the workload.
-    pub(super) fn allowance(&self, workload: &Workload, quota: Quota) -> u32 {
-        self.limited(workload, quota).map_or(u32::MAX, |used| workload.each().fits(quota, used))
-    }
-
-    /// The most GPUs that each of so many new tasks may get.
-    pub(super) fn gpus_allowed(&self, workload: &Workload, quota: Quota, tasks: u32) -> u32 {
-        let limited = self.limited(workload, quota);
-        let one_each = Amount::whole(0, tasks);
-        limited.map_or(u32::MAX, |used| one_each.fits(quota, used))
-    }
 }
 
 /// Why a workload waits for which the quota is a limit. It has no numbers that change, because it is recorded.
@@ -263,19 +224,18 @@ impl Leader {
         self.terms.values().any(|terms| !terms.quota.is_empty())
     }
 
-    pub(super) fn usage(&self) -> Usage<'_> {
-        let mut usage = Usage::default();
-        for workload in self.index.placed().filter(|workload| !workload.is_ending()) {
-            let cpus = workload.each().cpus;
-            let of = |place: &Placement| Amount { cpus, gpus: place.gpus.len() as u64 };
-            let uses = workload.places().map(of).fold(Amount::default(), Add::add);
-            let holder = Holder { workload, uses, is_guaranteed: false };
-            usage.projects.entry(workload.project()).or_default().push(holder);
-            usage.overtaken.extend(&workload.status.overtook);
-            let priority = workload.priority();
-            usage.lowest = Some(usage.lowest.map_or(priority, |lowest| lowest.min(priority)));
+    pub(super) fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    /// All that run, project by project.
+    pub(super) fn holders(&self) -> Vec<Holder<'_>> {
+        let mut projects: BTreeMap<&str, Vec<Holder<'_>>> = BTreeMap::new();
+        for workload in self.index.placed().filter(|workload| workload.holds()) {
+            let holder = Holder { workload, uses: workload.uses(), is_guaranteed: false };
+            projects.entry(workload.project()).or_default().push(holder);
         }
-        for (project, holders) in &mut usage.projects {
+        for (project, holders) in &mut projects {
             let (quota, mut used) = (self.quota(project), Amount::default());
             if quota.cpus.or(quota.gpus).is_none() {
                 continue;
@@ -290,7 +250,7 @@ impl Leader {
                 }
             }
         }
-        usage
+        projects.into_values().flatten().collect()
     }
 
     /// How many more tasks the quota allows a workload that runs. The spares of others count: they may become ranks.
@@ -299,12 +259,13 @@ impl Leader {
         if quota.is_empty() || quota.borrows() && workload.is_preemptible() {
             return u32::MAX;
         }
-        let usage = self.usage();
-        let others = usage.of(workload.project()).iter().map(|holder| holder.workload);
-        let spares = others.filter(|other| other.id != workload.id).filter_map(|other| {
+        let others = self.index.placed().filter(|other| {
+            other.project() == workload.project() && other.id != workload.id && other.holds()
+        });
+        let spares = others.filter_map(|other| {
             Some(other.each().times(self.gangs.get(&other.id)?.spares.len() as u32))
         });
-        let used = usage.limited(workload, quota).unwrap_or_default();
+        let used = self.usage().limited(workload, quota).unwrap_or_default();
         workload.each().fits(quota, spares.fold(used, Add::add))
     }
 

@@ -120,7 +120,8 @@ fn measure(projects: usize) {
     }
     let took = began.elapsed().as_secs_f64();
     assert_eq!(cluster.started, running + PLACED);
-    println!("{:.0} placements a second", PLACED as f64 / took);
+    let quotas = if projects == 0 { "without" } else { "with" };
+    println!("placements a second {quotas} quotas: {:.0}", PLACED as f64 / took);
     println!("snapshot: {:.1} MiB", cluster.records.snapshot().len() as f64 / f64::from(1 << 20));
 
     let jobs: Vec<_> = cluster.records.list(KIND_JOB, "").collect();
