@@ -5,20 +5,23 @@ mod routes;
 
 use std::sync::Arc;
 
+use api::caller::Caller;
 use api::config::{ClusterConfig, ConfigError};
 use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::offload::TaskError;
 use coordinator_core::kinds::feature_group::Request;
 use features::{Error, Groups, Options, parse_request};
+use futures::StreamExt;
 use store::Store;
 use store::objects::Objects;
 use tokio::sync::watch;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 
 use self::reads::Reads;
 use crate::leader::leadership::Leadership;
+use crate::rpc::entrance::{Entrance, Items};
 use crate::rpc::forward::Forwarder;
 
 /// Longer requests are parsed on a thread of their own.
@@ -59,8 +62,8 @@ async fn parse<T: Send + 'static>(
 
 /// The leader's answer to a call of gRPC.
 pub(crate) async fn answer_call(
-    entrance: &crate::rpc::entrance::Entrance,
-    caller: &api::caller::Caller,
+    entrance: &Entrance,
+    caller: &Caller,
     leadership: Leadership,
     request: pb::FeaturesRequest,
 ) -> Result<pb::ExecuteReply, Status> {
@@ -74,6 +77,22 @@ pub(crate) async fn answer_call(
     }
     entrance.allow_features(&rights, &group, &request)?;
     answer(leadership, &group, request).await
+}
+
+/// The leader's answers to a stream of calls, until its term ends.
+pub(crate) fn answer_stream(
+    entrance: Entrance,
+    caller: Caller,
+    leadership: Leadership,
+    requests: Streaming<pb::FeaturesRequest>,
+) -> Items<pb::ExecuteReply> {
+    let over = leadership.over.clone().cancelled_owned();
+    let shared = Arc::new((entrance, caller, leadership));
+    let replies = requests.then(move |request| {
+        let shared = Arc::clone(&shared);
+        async move { answer_call(&shared.0, &shared.1, shared.2.clone(), request?).await }
+    });
+    Box::pin(replies.take_until(over))
 }
 
 async fn answer(
@@ -113,20 +132,18 @@ impl Access {
         {
             return answer;
         }
-        ask(&reads.forwarder, group, request).await
+        let here = |leadership, request| answer(leadership, group, request);
+        let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
+            let request = request.map(|request| message(group, &request));
+            // In a box, so that the leader's own answers need no room for it.
+            Box::pin(async move { rpc.features(request).await })
+        };
+        let answer = reads.forwarder.answer(tonic::Request::new(request), here, there).await?;
+        Ok(answer.into_inner().json)
     }
 }
 
-/// The leader's answer to one request, as JSON.
-async fn ask(forwarder: &Forwarder, group: &str, request: Request) -> Result<Vec<u8>, Status> {
-    let here = |leadership, request| answer(leadership, group, request);
-    let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
-        let request = request.map(|request| pb::FeaturesRequest {
-            group: group.to_owned(),
-            json: serde_json::to_vec(&request).unwrap_or_default(),
-        });
-        // In a box, so that the leader's own answers need no room for it.
-        Box::pin(async move { rpc.features(request).await })
-    };
-    Ok(forwarder.answer(tonic::Request::new(request), here, there).await?.into_inner().json)
+fn message(group: &str, request: &Request) -> pb::FeaturesRequest {
+    let json = serde_json::to_vec(request).unwrap_or_default();
+    pb::FeaturesRequest { group: group.to_owned(), json }
 }

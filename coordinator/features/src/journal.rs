@@ -2,7 +2,7 @@
 //!
 //! An object has its format, a checksum, and its content in bincode. So a change of a type here needs a new format.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 
 use bincode::config::standard;
 use bincode::{Decode, Encode};
@@ -38,9 +38,12 @@ impl Entry {
     }
 
     pub(crate) fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
-        let damaged = |error| Error::Broken(format!("a record is damaged: {error}"));
         serde_json::from_str(&self.values).map_err(damaged)
     }
+}
+
+pub(crate) fn damaged(error: serde_json::Error) -> Error {
+    Error::Broken(format!("a record is damaged: {error}"))
 }
 
 /// What the online store does with a record.
@@ -61,16 +64,24 @@ pub(crate) struct Change {
     pub(crate) offline_us: Option<i64>,
 }
 
+impl Change {
+    /// What the online store has after it, unless its effect is [`Effect::Keep`].
+    pub(crate) fn online(&self) -> Option<&Entry> {
+        (self.effect == Effect::Set).then_some(&self.entry)
+    }
+}
+
 /// An id, and its new [`Entry`] as [`pack`] gives it. Absent: it is removed.
 pub(crate) type Edit = (String, Option<Vec<u8>>);
 
 /// What changes do to the online store: the last one of each id, in the order of the ids.
 pub(crate) fn edits(changes: &[Change]) -> Vec<Edit> {
-    let changes = changes.iter().filter(|change| change.effect != Effect::Keep);
-    let mut last = BTreeMap::new();
-    last.extend(changes.map(|it| (it.id.as_str(), it)));
-    let edit = |it: &Change| (it.id.clone(), (it.effect == Effect::Set).then(|| pack(&it.entry)));
-    last.into_values().map(edit).collect()
+    let mut seen = HashSet::new();
+    let last = changes.iter().rev().filter(|it| it.effect != Effect::Keep && seen.insert(&it.id));
+    let edit = |it: &Change| (it.id.clone(), it.online().map(pack));
+    let mut edits = Vec::from_iter(last.map(edit));
+    edits.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+    edits
 }
 
 /// A digest of a request that has a key.
@@ -123,8 +134,11 @@ pub(crate) fn unpack<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
 
 /// The bytes of an object. No other object has the same, so a writer whose answer was lost recognises its own.
 pub(crate) fn encode(content: &impl Encode) -> Vec<u8> {
-    let content = pack(&(store::nonce(), content));
-    [MAGIC, blake3::hash(&content).as_bytes(), &content].concat()
+    const HEAD: usize = MAGIC.len() + blake3::OUT_LEN;
+    let mut bytes = pack(&([0_u8; HEAD], store::nonce(), content));
+    let (head, content) = bytes.split_at_mut(HEAD);
+    head.copy_from_slice(&[MAGIC, blake3::hash(content).as_bytes()].concat());
+    bytes
 }
 
 fn decode<T: Decode<()>>(bytes: &[u8]) -> Option<T> {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coordinator_core::kinds::feature_group::{Feature, FeatureType, OFFLINE_COLUMNS, Values};
+use coordinator_core::kinds::feature_group::{Feature, FeatureType, OFFLINE_COLUMNS};
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as Physical};
@@ -19,6 +19,7 @@ use serde_json::Value;
 use store::objects::Objects;
 
 use crate::error::{Error, Result, compute};
+use crate::journal::damaged;
 use crate::schema::Schema;
 use crate::tail::Batch;
 use crate::values::NANOS;
@@ -42,8 +43,7 @@ pub(crate) async fn write(objects: &Objects, schema: Arc<Schema>, batch: Arc<Bat
         let (schema, batch) = (Arc::clone(&schema), Arc::clone(&batch));
         async move {
             let uri = format!("{folder}/{}", name(&batch, &rows));
-            let bytes =
-                compute(true, move || file(&schema.group.spec.features, &batch, &rows)).await?;
+            let bytes = compute(true, move || file(&schema, &batch, &rows)).await?;
             let content = stream::iter([Ok(bytes.into())]).boxed();
             objects.put(&uri, None, content).await.map_err(Error::from)
         }
@@ -66,7 +66,8 @@ impl From<ParquetError> for Error {
     }
 }
 
-fn file(features: &[Feature], batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> {
+fn file(schema: &Schema, batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> {
+    let features = &schema.group.spec.features;
     let properties = WriterProperties::builder().set_compression(Compression::SNAPPY).build();
     let mut bytes = Vec::new();
     let mut writer = SerializedFileWriter::new(&mut bytes, layout(features)?, properties.into())?;
@@ -74,16 +75,13 @@ fn file(features: &[Feature], batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> 
     for rows in rows.chunks(GROUP_CELLS / width) {
         let mut columns: Vec<Column> = (0..width).map(|_| Column::default()).collect();
         for change in rows.iter().map(|row| &batch.changes[*row]) {
-            let mut values: Values = change.entry.parse()?;
-            let own = features.iter().map(|feature| values.remove(&feature.name));
+            let row = schema.layout.parse(&change.entry.values).map_err(damaged)?;
+            // If it has an unknown feature, a later leader has written it.
+            let own = row.map_err(|_| Error::replaced())?.into_iter();
             let added: [Value; 3] =
                 [batch.time_us.into(), change.offline_us.into(), change.entry.is_deleted.into()];
             for (column, value) in columns.iter_mut().zip(own.chain(added.map(Some))) {
                 column.add(value);
-            }
-            // A later leader has written it.
-            if !values.is_empty() {
-                return Err(Error::replaced());
             }
         }
         let mut group = writer.next_row_group()?;

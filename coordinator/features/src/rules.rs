@@ -23,18 +23,25 @@ pub(crate) struct Draft {
 impl Draft {
     /// Adds all changes of a request or none. Returns how many the online store does not take.
     pub(crate) fn add(&mut self, schema: &Schema, request: Checked) -> Result<u64> {
-        let (mut staged, mut changes) = (HashMap::new(), Vec::new());
+        // The place of each id's last change that the online store takes.
+        let mut staged = HashMap::<String, usize>::new();
+        let mut changes = Vec::<Change>::with_capacity(request.operations.len());
         let mut historic = 0;
         for (place, (id, operation)) in request.operations.into_iter().enumerate() {
-            let present: Option<&Option<Entry>> = staged.get(&id).or_else(|| self.entries.get(&id));
-            let present = present.and_then(Option::as_ref);
+            let last = staged.get_mut(&id);
+            let present = match &last {
+                Some(last) => changes[**last].online(),
+                None => self.entries.get(&id).and_then(Option::as_ref),
+            };
             let present = present.filter(|it| request.is_online && !it.has_expired(self.now_ms));
             let (entry, effect) = decide(schema, &id, operation, present)
                 .map_err(|error| in_row(error, request.first_row, place))?;
             historic += u64::from(effect == Effect::Keep);
             let effect = if request.is_online { effect } else { Effect::Keep };
-            if effect != Effect::Keep {
-                staged.insert(id.clone(), (effect == Effect::Set).then(|| entry.clone()));
+            match last {
+                _ if effect == Effect::Keep => {}
+                Some(last) => *last = changes.len(),
+                None => _ = staged.insert(id.clone(), changes.len()),
             }
             self.clock_us = (self.clock_us + 1).max(self.now_ms * 1_000);
             let offline_us = request.is_offline.then_some(self.clock_us);
@@ -42,7 +49,7 @@ impl Draft {
                 changes.push(Change { id, entry, effect, offline_us });
             }
         }
-        self.entries.extend(staged);
+        self.entries.extend(staged.into_iter().map(|(id, at)| (id, changes[at].online().cloned())));
         self.changes.extend(changes);
         Ok(historic)
     }

@@ -1,32 +1,28 @@
 //! What a group's record says, and the checks of requests against it. Nothing here does input or output.
 
-use std::collections::HashMap;
-use std::thread;
-
 use api::records::Desired;
 use coordinator_core::kinds::feature_group::{
     self, Deletion, Feature, FeatureGroupRecord, TTL_SECONDS_MAX, Target, Values, Writes,
 };
-use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
 use crate::journal::{Entry, Key};
+use crate::layout::{Layout, Row};
 use crate::values::{event_ns, is_typed, shown, typed};
 
 /// The limits of SageMaker.
 const RECORD_BYTES_MAX: usize = 350 << 10;
 const ID_BYTES_MAX: usize = 2 << 10;
-/// More records than this are checked on several threads.
-const THREAD_RECORDS: usize = 2_000;
-const THREADS_MAX: usize = 4;
+/// How the JSON of [`Writes`] begins.
+const BEFORE_PUTS: &[u8] = br#"{"put":["#;
 
 /// One version of a group's record.
 #[derive(Debug)]
 pub(crate) struct Schema {
     pub(crate) version: u64,
     pub(crate) group: FeatureGroupRecord,
-    places: HashMap<String, usize>,
+    pub(crate) layout: Layout,
 }
 
 /// A request whose values fit the group.
@@ -49,8 +45,7 @@ pub(crate) enum Operation {
 
 impl Schema {
     pub(crate) fn new(version: u64, group: FeatureGroupRecord) -> Self {
-        let places = group.spec.features.iter().map(|it| it.name.clone()).zip(0..).collect();
-        Self { version, group, places }
+        Self { version, layout: Layout::new(&group.spec.features), group }
     }
 
     pub(crate) fn title(&self) -> &str {
@@ -63,11 +58,16 @@ impl Schema {
     }
 
     pub(crate) fn feature(&self, name: &str) -> Result<&Feature> {
-        let place = self.places.get(name).ok_or_else(|| {
-            let (title, name) = (self.title(), shown(&json!(name)));
-            Error::Invalid(format!("feature group `{title}` has no feature {name}"))
-        })?;
-        Ok(&self.group.spec.features[*place])
+        Ok(&self.group.spec.features[self.place(name)?])
+    }
+
+    pub(crate) fn place(&self, name: &str) -> Result<usize> {
+        self.layout.place(name).ok_or_else(|| self.unknown(name))
+    }
+
+    fn unknown(&self, name: &str) -> Error {
+        let (title, name) = (self.title(), shown(&json!(name)));
+        Error::Invalid(format!("feature group `{title}` has no feature {name}"))
     }
 
     /// Fails unless the group has this store.
@@ -106,29 +106,26 @@ impl Schema {
                 given => *value = self.typed(name, given)?,
             }
         }
-        self.id_in(values)
-    }
-
-    fn id_in(&self, values: &Values) -> Result<String> {
-        self.id(required(values, "identifier", &self.group.spec.identifier)?.clone())
+        let name = &self.group.spec.identifier;
+        self.id(required(values.get(name), "identifier", name)?.clone())
     }
 
     /// A whole record whose values are typed.
     pub(crate) fn entry(&self, mut values: Values, ttl_seconds: Option<u64>) -> Result<Entry> {
         values.retain(|_, value| !value.is_null());
-        self.entry_with(&values, Box::<str>::from(text_of(&values)).into(), ttl_seconds)
+        let time = values.get(&self.group.spec.event_time).cloned();
+        self.entry_with(time.as_ref(), Value::Object(values).to_string(), ttl_seconds)
     }
 
-    /// The same if its text is known.
     fn entry_with(
         &self,
-        typed: &Values,
+        time: Option<&Value>,
         values: String,
         ttl_seconds: Option<u64>,
     ) -> Result<Entry> {
         let name = &self.group.spec.event_time;
         let event_ns =
-            event_ns(required(typed, "event time", name)?).map_err(|why| wrong(name, &why))?;
+            event_ns(required(time, "event time", name)?).map_err(|why| wrong(name, &why))?;
         if values.len() > RECORD_BYTES_MAX {
             return Err(Error::Invalid(format!(
                 "the record has {} bytes: expected at most {RECORD_BYTES_MAX}",
@@ -139,37 +136,59 @@ impl Schema {
         Ok(Entry { event_ns, expires_ms: ttl_seconds.map(expires), is_deleted: false, values })
     }
 
-    /// Also gives the record one form, so that the key of a request does not depend on spaces or the order of fields.
-    fn put(&self, given: &mut Box<RawValue>, ttl: Option<u64>) -> Result<(String, Operation)> {
-        let mut values: Values = serde_json::from_str(given.get())
-            .map_err(|error| Error::Invalid(format!("cannot read the record: {error}")))?;
-        *given = text_of(&values);
-        let fits = |(name, value): (&String, &Value)| {
-            self.feature(name).is_ok_and(|feature| is_typed(feature, value))
-        };
-        let (id, entry) = match values.iter().all(fits) {
-            true => (self.id_in(&values)?, self.entry_with(&values, given.get().to_owned(), ttl)?),
-            false => (self.type_all(&mut values)?, self.entry(values, ttl)?),
-        };
-        Ok((id, Operation::Put(entry)))
+    /// The id and the entry of a put.
+    pub(crate) fn record(&self, mut row: Row, ttl_seconds: Option<u64>) -> Result<(String, Entry)> {
+        let spec = &self.group.spec;
+        for (cell, feature) in row.iter_mut().zip(&spec.features) {
+            let given = cell.take_if(|it| !is_typed(feature, it)).filter(|it| !it.is_null());
+            if let Some(given) = given {
+                *cell = Some(typed(feature, given).map_err(|why| wrong(&feature.name, &why))?);
+            }
+        }
+        let value = |name: &str| row[self.layout.place(name)?].as_ref();
+        let id =
+            self.id(required(value(&spec.identifier), "identifier", &spec.identifier)?.clone())?;
+        Ok((id, self.entry_with(value(&spec.event_time), self.layout.text(&row), ttl_seconds)?))
+    }
+
+    /// Also adds the values to `request` as they were given, but without spaces and in the order of their names.
+    fn put(&self, json: &str, ttl: Option<u64>, request: &mut Vec<u8>) -> Result<(String, Entry)> {
+        let unread = |error| Error::Invalid(format!("cannot read the record: {error}"));
+        let row = self.layout.parse(json).map_err(unread)?.map_err(|name| self.unknown(&name))?;
+        let mut cells = row.iter().zip(&self.group.spec.features);
+        let changes = cells.any(|(cell, it)| cell.as_ref().is_some_and(|cell| !is_typed(it, cell)));
+        let given = changes.then(|| self.layout.text(&row));
+        let (id, entry) = self.record(row, ttl)?;
+        request.extend_from_slice(given.as_ref().unwrap_or(&entry.values).as_bytes());
+        Ok((id, entry))
     }
 
     pub(crate) fn check(&self, mut writes: Writes) -> Result<Checked> {
         self.check_options(&writes)?;
-        let spec = &self.group.spec;
+        let (spec, put) = (&self.group.spec, std::mem::take(&mut writes.put));
         let ttl = writes.ttl_seconds.or(spec.ttl_seconds);
-        let put = in_parallel(&mut writes.put, |given| self.put(given, ttl));
-        let key = (writes.key.is_some() && !writes.check_only).then(|| {
+        let count = put.len() + writes.update.len() + writes.delete.len();
+        let first_row = writes.first_row.or((count > 1).then_some(1));
+        // The key is a digest of this text in every release, so that the next leader knows a repeated request.
+        let (mut request, mut operations) = (BEFORE_PUTS.to_vec(), Vec::with_capacity(count));
+        request.reserve(put.iter().map(|json| json.get().len() + 1).sum::<usize>() + 256);
+        for (place, json) in put.iter().enumerate() {
+            request.extend((place > 0).then_some(b','));
+            let put = self.put(json.get(), ttl, &mut request);
+            let (id, entry) = put.map_err(|error| in_row(error, first_row, place))?;
+            operations.push((id, Operation::Put(entry)));
+        }
+        let key = writes.key.is_some().then(|| {
+            let rest = serde_json::to_vec(&writes).expect("writing to memory cannot fail");
+            request.extend_from_slice(&rest[BEFORE_PUTS.len()..]);
             let mut key = Key::default();
-            let json = serde_json::to_vec(&writes).unwrap_or_default();
-            blake3::Hasher::new().update(&json).finalize_xof().fill(&mut key);
+            blake3::Hasher::new().update(&request).finalize_xof().fill(&mut key);
             key
         });
-        let Writes { update, delete, only, ttl_seconds, first_row, .. } = writes;
-        let first_row = first_row.or((put.len() + update.len() + delete.len() > 1).then_some(1));
+        let Writes { update, delete, only, ttl_seconds, .. } = writes;
         let update = update.into_iter().map(|mut values| -> Result<_> {
             if ttl_seconds.is_some() {
-                required(&values, "event time", &spec.event_time)?;
+                required(values.get(&spec.event_time), "event time", &spec.event_time)?;
             }
             Ok((self.type_all(&mut values)?, Operation::Update { values, ttl_seconds }))
         });
@@ -180,10 +199,12 @@ impl Schema {
             let marker = Entry { is_deleted: true, ..self.entry(values, ttl)? };
             Ok((id, Operation::Delete { marker, is_hard: hard }))
         });
-        let all = put.into_iter().chain(update).chain(delete).enumerate();
-        let all = all.map(|(place, it)| it.map_err(|error| in_row(error, first_row, place)));
+        for operation in update.chain(delete) {
+            let place = operations.len();
+            operations.push(operation.map_err(|error| in_row(error, first_row, place))?);
+        }
         Ok(Checked {
-            operations: all.collect::<Result<_>>()?,
+            operations,
             is_online: spec.online && only != Some(Target::Offline),
             is_offline: spec.offline.is_some() && only != Some(Target::Online),
             key,
@@ -216,36 +237,12 @@ impl Schema {
     }
 }
 
-fn text_of(values: &Values) -> Box<RawValue> {
-    to_raw_value(values).expect("writing to memory cannot fail")
-}
-
-/// The results of `work` for all records, in their order.
-fn in_parallel<T: Send, R: Send>(records: &mut [T], work: impl Fn(&mut T) -> R + Sync) -> Vec<R> {
-    let each = |part: &mut [T]| Vec::from_iter(part.iter_mut().map(&work));
-    if records.len() <= THREAD_RECORDS {
-        return each(records);
-    }
-    let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
-    let size = records.len().div_ceil(threads);
-    let (first, rest) = records.split_at_mut(size);
-    thread::scope(|scope| {
-        let others =
-            Vec::from_iter(rest.chunks_mut(size).map(|part| scope.spawn(move || each(part))));
-        let mut all = each(first);
-        for other in others {
-            all.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        }
-        all
-    })
-}
-
 fn wrong(feature: &str, why: &str) -> Error {
     Error::Invalid(format!("feature `{feature}`: {why}"))
 }
 
-fn required<'a>(values: &'a Values, role: &str, name: &str) -> Result<&'a Value> {
-    let found = values.get(name).filter(|value| !value.is_null());
+fn required<'a>(value: Option<&'a Value>, role: &str, name: &str) -> Result<&'a Value> {
+    let found = value.filter(|value| !value.is_null());
     found.ok_or_else(|| Error::Invalid(format!("the {role} `{name}` is missing")))
 }
 
@@ -254,5 +251,27 @@ pub(crate) fn in_row(error: Error, first_row: Option<u64>, place: usize) -> Erro
     match first_row {
         Some(first) => error.after(&format!("row {}: ", first.saturating_add(place as u64))),
         None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_of_a_request_is_that_of_earlier_releases() {
+        let features =
+            json!([{ "name": "t", "type": "float" }, { "name": "id", "type": "integer" }]);
+        let spec = json!({ "identifier": "id", "event_time": "t", "features": features });
+        let group =
+            json!({ "id": "g", "name": "g", "spec": spec, "status": {}, "desired": "running" });
+        let schema = Schema::new(0, serde_json::from_value(group).expect("a group"));
+        let given = r#"{"key":"a", "put":[{ "t": 15e-1, "id": 1 }, {"t":2,"id":"02"}]}"#;
+        let hashed = concat!(
+            r#"{"put":[{"id":1,"t":1.5},{"id":"02","t":2}],"update":[],"delete":[],"only":null,"#,
+            r#""ttl_seconds":null,"key":"a","first_row":null,"check_only":false}"#
+        );
+        let checked = schema.check(serde_json::from_str(given).expect("writes")).expect("checked");
+        assert_eq!(checked.key.expect("a key"), blake3::hash(hashed.as_bytes()).as_bytes()[..16]);
     }
 }

@@ -185,6 +185,7 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
             json!({ "put": [{ "id": 3, "time": 1, "m": null }] }),
             "row 7: feature group `g` has no feature \"m\"",
         ),
+        (json!({ "put": [good, 5] }), "row 8: cannot read the record"),
         (json!({ "put": [good], "update": [{ "id": 3 }] }), "row 8: there is no record \"3\""),
         (
             json!({ "put": [good], "update": [{ "id": 1, "time": 1 }] }),
@@ -220,27 +221,6 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
     assert_eq!(offline(folder.path()), [(1, Some(1)), (2, Some(2))]);
     let hour = folder.path().join("buckets/b/data/year=1970/month=01/day=01/hour=00");
     assert!(files(&hour)[0].to_string_lossy().contains("/19700101T000005Z_"));
-}
-
-#[tokio::test]
-async fn a_large_request_keeps_its_order_and_is_known_again_in_any_spelling() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let leader = Leader::new(folder.path(), false, "running");
-    let mut put = Vec::from_iter((0..2_100).map(|n| json!({ "id": n % 7, "time": 1.5, "n": n })));
-    leader.write(json!({ "put": put })).await.expect("written");
-    assert_eq!(leader.read(0).await.expect("read")["values"], put[2_093]);
-    (put[2_000], put[2_050]) = (json!(5), json!({}));
-    let refused = leader.write(json!({ "put": put })).await.expect_err("no record").to_string();
-    assert!(refused.starts_with("row 2001: cannot read the record"), "{refused}");
-
-    for record in [r#"{"id":9,"n":1,"time":1.5}"#, r#"{ "time": 15e-1, "\u006e": 1, "id": 9 }"#] {
-        let json = format!(r#"{{"write":{{"key":"a","put":[{record}]}}}}"#);
-        let request = crate::parse_request(json.as_bytes()).expect("a request");
-        leader.groups.answer("g", request).await.expect("written");
-    }
-    leader.flush().await;
-    let rows = (0..2_100).map(|n| (n % 7, Some(n))).chain([(9, Some(1))]);
-    assert_eq!(offline(folder.path()), Vec::from_iter(rows));
 }
 
 #[tokio::test]

@@ -98,7 +98,8 @@ pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
 
 /// ISO 8601 has many forms. Every reader of the offline store knows this one.
 fn is_plain_time(text: &str) -> bool {
-    let shape: String = text.chars().map(|it| if it.is_ascii_digit() { '0' } else { it }).collect();
+    let shape = text.bytes().map(|it| if it.is_ascii_digit() { b'0' } else { it }).collect();
+    let shape = String::from_utf8(shape).unwrap_or_default();
     let Some(rest) = shape.strip_prefix("0000-00-00T00:00:00") else { return false };
     let zone = rest.strip_prefix(".0").map_or(rest, |digits| digits.trim_start_matches('0'));
     matches!(zone, "Z" | "+00:00" | "-00:00") && &text[17..19] != "60"

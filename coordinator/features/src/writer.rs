@@ -1,6 +1,6 @@
 //! The only task that adds steps to a group's journal and changes its online store.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use api::lock;
 use store::StoreError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::bytes::Bytes;
 use tracing::warn;
 
 use crate::error::{Error, Result, compute};
@@ -92,8 +93,10 @@ impl Writer {
     async fn write(&self, round: Round) -> Result<()> {
         let online = round.writes.iter().filter(|(_, request, _)| request.is_online);
         let ids = online.flat_map(|(_, request, _)| request.operations.iter().map(|(id, _)| id));
-        let ids: BTreeSet<&String> = ids.chain(&round.purged).collect();
-        let ids: Vec<String> = ids.into_iter().cloned().collect();
+        let ids: HashSet<&String> = ids.chain(&round.purged).collect();
+        let mut ids: Vec<String> = ids.into_iter().cloned().collect();
+        // Neighbours share the pages of the online store.
+        ids.sort_unstable();
         let entries = self.session.online.get(ids.clone()).await?;
         let (session, is_long) = (Arc::clone(&self.session), round.records > SHORT_RECORDS);
         let clock_us = lock(&session.tail).clock_us;
@@ -123,11 +126,11 @@ impl Writer {
                 Step::Writes { changes, .. } => edits(changes),
                 Step::Fence | Step::Cut { .. } => Vec::new(),
             };
-            (encode(&step), edits, step)
+            (Bytes::from(encode(&step)), edits, step)
         };
         let (bytes, edits, step) = compute(is_long, prepare).await;
         let (position, key) = self.next_key();
-        self.claim(|| self.journal.store.put_if_absent(&key, bytes.clone().into())).await?;
+        self.claim(|| self.journal.store.put_if_absent(&key, bytes.clone())).await?;
         self.session.online.apply(edits, position).await?;
         let mut tail = lock(&self.session.tail);
         tail.add(step);

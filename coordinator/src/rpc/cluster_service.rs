@@ -15,7 +15,7 @@ use coordinator_core::rights::{Action, Rights, project_of_workload};
 use coordinator_core::{Refusal, full_name};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::http::HttpAddress;
 use crate::leader::commands::Commands;
@@ -100,6 +100,7 @@ impl Cluster for ClusterService {
     type ChangesStream = Items<pb::ChangesReply>;
     type LogsStream = Items<pb::LogLine>;
     type MetricsStream = Items<pb::MetricsFrame>;
+    type ReadFeaturesStream = Items<pb::ExecuteReply>;
     type WatchStream = Items<pb::JobEvent>;
 
     async fn execute(&self, request: Request<pb::ExecuteRequest>) -> Reply<pb::ExecuteReply> {
@@ -178,6 +179,22 @@ impl Cluster for ClusterService {
             crate::features::answer_call(&self.entrance, &caller, leadership, request)
         };
         self.forwarder.answer(request, here, async |mut rpc, r| rpc.features(r).await).await
+    }
+
+    async fn read_features(
+        &self,
+        request: Request<Streaming<pb::FeaturesRequest>>,
+    ) -> Reply<Items<pb::ExecuteReply>> {
+        let caller = caller(&request)?;
+        let leadership = self.forwarder.leaderships.borrow().clone();
+        // The other coordinator then makes a call, which waits for an election.
+        let Some(leadership) = leadership else {
+            return Ok(Response::new(Box::pin(futures::stream::empty())));
+        };
+        let rights = self.administrator(&caller, "features")?;
+        let (entrance, requests) = (self.entrance.clone(), request.into_inner());
+        let replies = crate::features::answer_stream(entrance, caller, leadership, requests);
+        Ok(Response::new(self.entrance.guard(rights, "features", replies)))
     }
 
     async fn changes(&self, request: Request<pb::ChangesRequest>) -> Reply<Self::ChangesStream> {

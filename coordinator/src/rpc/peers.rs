@@ -22,7 +22,7 @@ use crate::raft_node::RaftHandle;
 pub(crate) const FORWARDED_KEY: &str = "cohort-forwarded";
 /// Longest time until the leader answers a forwarded call. It is longer than the leader's own limit, so that
 /// the leader's error arrives.
-const FORWARD_WAIT: Duration = Duration::from_secs(12);
+pub(crate) const FORWARD_WAIT: Duration = Duration::from_secs(12);
 /// Longest time until a coordinator reports its status. Otherwise it counts as one that does not answer.
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 

@@ -1,7 +1,8 @@
 """Does the task in a JSON file, and writes `summary.json` and `result/FILE` to the output folder.
 
 Every task has `do`, `groups` (see `Group`) and, unless its result is only printed, `file`.
-- `load`: the channel `table` as records. It has `identifier`, `event_time`, `features`, `is_new`.
+- `load`: the channel `table` as records. It has `identifier`, `event_time`, `features`, `is_new`,
+  and may have `is_parquet`.
 - `join`: the channel `table` with features. It has `keys` (one for each group), `time`, `max_age`.
 - `sql`, `athena`: the query in `sql`. For Athena, `tables` has definitions by their channels.
 A table is read with the pairs in `read`, and without the columns in `without`.

@@ -1,5 +1,6 @@
 """Turns a table into records, in the order of their events: few files of the offline store then
-get rows at a time. Each line of the result has the number of a row, and its values."""
+get rows at a time. The result has the number of each row, and its values: as the columns of a
+Parquet file, or for the command line of earlier releases as lines of JSON."""
 
 from ..files import Refusal, listed, shown
 from ..reading import Frame, literal
@@ -67,7 +68,7 @@ def run(job: Job) -> None:
             types[name] = "text"
     frame = job.read_with_times(types, time)
     job.refuse_first(frame, key, f"{frame.columns[key].sql} IS NULL", "expected an id")
-    features, fields = [], []
+    features, fields, columns = [], [], ["place + 1"]
     for name in names:
         own = {key: task["identifier"], time: task["event_time"]}.get(name, name)
         kind = STORED_AS.get(frame.columns[name].type, "string")
@@ -80,10 +81,16 @@ def run(job: Job) -> None:
             sql = value(job, frame, name, feature)
         features.append(feature)
         fields.append(f"{literal(feature['name'])}, {sql}")
+        columns.append(f"to_json({sql})::VARCHAR" if feature.get("collection") else sql)
     line = f"json_array(place + 1, json_object({', '.join(fields)}))"
     file, order = literal(str(job.folder / task["file"])), frame.columns[time].sql
+    form = "csv, HEADER false, QUOTE '', DELIMITER '\x01'"
+    if task.get("is_parquet"):
+        line = ", ".join(f"{sql} AS value{at}" for at, sql in enumerate(columns))
+        # The reader holds a whole group of rows, and a row can be large.
+        form = "parquet, ROW_GROUP_SIZE 2048"
+        job.details["is_parquet"] = True
     (job.rows,) = job.db.one(
-        f"COPY (SELECT {line} FROM {frame.sql} ORDER BY {order}, place) "
-        f"TO {file} (FORMAT csv, HEADER false, QUOTE '', DELIMITER '\x01')"
+        f"COPY (SELECT {line} FROM {frame.sql} ORDER BY {order}, place) TO {file} (FORMAT {form})"
     )
     job.details["features"] = features

@@ -83,6 +83,21 @@ early = ["people", "007", "--time", "2024-01-01T12:00:00Z"]
 cluster("features", "remove", *early, fails_with="is not later")
 deleted = cluster("features", "sql", "SELECT count(*) AS n FROM people WHERE is_deleted")
 same(deleted[0]["values"], {"n": 0})
+# A table with two lanes, gaps, lists and many equal times. Its last row is wrong at first.
+many = pandas.DataFrame({"id": [n % 7 for n in range(21_000)], "n": range(21_000)})
+many = many.assign(at=1.7e9 - many.n // 10_500, half=(many.n / 2).where(many.n % 2 == 1))
+many.assign(tags=["[1, 2]"] * 20_999 + ["[x]"]).to_csv("wrong.csv", index=False)
+many.assign(tags="[1, 2]").to_csv("many.csv", index=False)
+create = "create many --id id --time at --feature tags:integer[] --from wrong.csv"
+cluster("features", *create.split(), fails_with="row 21000: feature `tags`")
+cluster("features", "get", "many", "0", fails_with="has no record")
+same(
+    cluster("features", "load", "many", "many.csv"),
+    [{"group": "many", "rows": 21_000, "historic": 0}],
+)
+for n, found in enumerate(cluster("features", "get", "many", *"0123456"), 10_493):
+    half = {"half": n / 2} if n % 2 else {}
+    same(found["values"], {"id": n % 7, "n": n, "at": 1.7e9, "tags": [1, 2], **half})
 labels = "".join(f"{n % 2},{n:03},2024-02-01\n" for n in range(40))
 pathlib.Path("labels.csv").write_text(f"label,buyer,day\n{labels}")
 join = "labels.csv --features people=buyer --time day --without buyer --without day"

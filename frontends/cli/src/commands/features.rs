@@ -256,7 +256,7 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
     show(global, &group);
     let Some(rows) = rows else { return Ok(()) };
     let hint = format!("the group exists: `cluster features load {} TABLE` fills it", args.group);
-    let written = tables::write(global, &client, &args.group, &rows, None).await;
+    let written = tables::write(global, &client, (&args.group, group), &rows, None).await;
     written.map_err(|error| error.with_hint(hint))
 }
 

@@ -1,5 +1,6 @@
 //! `cluster features load`, `sql` and `join`: tables that go into the feature store, and that come out of it.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,9 @@ use clap::Args;
 use client::features::Batches;
 use client::offline::{SQL_BYTES_MAX, Work, named_in};
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::feature_group::{FeatureGroupSpec, Target};
+use coordinator_core::kinds::feature_group::{
+    Feature, FeatureGroupRecord, FeatureGroupSpec, Target, Writes,
+};
 use serde_json::{Map, Value, json};
 
 use super::shown;
@@ -23,8 +26,10 @@ use crate::output;
 
 /// The channel with the user's table.
 const TABLE: &str = "table";
-/// The file with the records of a table: on each line the number of a row and its values.
-const RECORDS: &str = "records.jsonl";
+/// The file with the typed rows of a table.
+const RECORDS: &str = "records";
+const UNREAD: &str = "cannot read the records";
+const COUNTED: &str = "(rows are counted without the header and the lines above it)";
 
 /// How a table is read.
 #[derive(Debug, Args)]
@@ -113,7 +118,7 @@ pub(super) async fn read(
     is_new: bool,
 ) -> Result<Done> {
     let task = json!({
-        "do": "load", "file": RECORDS, "is_new": is_new,
+        "do": "load", "file": RECORDS, "is_new": is_new, "is_parquet": true,
         "identifier": spec.identifier, "event_time": spec.event_time, "features": spec.features,
     });
     work::run(global, reading.work(table, task)?, &std::env::temp_dir()).await
@@ -125,7 +130,7 @@ pub(super) async fn load(global: &Global, args: &Load) -> Result<()> {
     let done = read(global, &group.spec, &args.table, &args.reading, false).await?;
     let only =
         args.only.as_ref().map(|it| if it == "online" { Target::Online } else { Target::Offline });
-    write(global, &client, &args.group, &done, only).await
+    write(global, &client, (&args.group, group), &done, only).await
 }
 
 /// Names the row of the table in the refusal of a batch. The records are in the order of their events.
@@ -134,11 +139,53 @@ fn in_table(error: ClientError, rows: &[u64]) -> CliError {
         let named = text.strip_prefix("row ").and_then(|rest| {
             let (number, rest) = rest.split_once(':')?;
             let row = rows.get(number.parse::<usize>().ok()?.checked_sub(1)?)?;
-            Some(format!(
-                "row {row}:{rest} (rows are counted without the header and the lines above it)"
-            ))
+            Some(format!("row {row}:{rest} {COUNTED}"))
         });
         named.unwrap_or_else(|| text.to_owned())
+    })
+}
+
+/// Sends the records of some files in their order, and adds what was written to `sum`.
+async fn send(
+    client: &ClusterClient,
+    group: &str,
+    files: &[PathBuf],
+    (only, check_only): (Option<Target>, bool),
+    sum: &Cell<(u64, u64)>,
+) -> Result<()> {
+    for path in files {
+        let mut batches = Batches::new(File::open(path).or_internal(UNREAD)?);
+        while let Some(batch) = batches.read().or_internal(UNREAD)? {
+            let written = client.write_batch(group, &batch, only, check_only).await;
+            let written = written.map_err(|error| in_table(error, &batch.rows))?;
+            sum.set((sum.get().0 + written.records, sum.get().1 + written.historic));
+        }
+    }
+    Ok(())
+}
+
+/// Checks all records, and returns the files of each lane.
+async fn check(
+    client: &ClusterClient,
+    (group, record): (&str, FeatureGroupRecord),
+    done: &Done,
+    only: Option<Target>,
+) -> Result<Vec<Vec<PathBuf>>> {
+    let (details, path) = (&done.summary.details, done.file(RECORDS));
+    // A worker of an earlier release writes the records itself.
+    if details["is_parquet"] != true {
+        let files = vec![path];
+        send(client, group, &files, (only, true), &Cell::default()).await?;
+        return Ok(vec![files]);
+    }
+    client.write_features(group, Writes { only, check_only: true, ..Writes::default() }).await?;
+    let columns: Vec<Feature> =
+        serde_json::from_value(details["features"].clone()).or_internal(UNREAD)?;
+    let names = Vec::from_iter(columns.into_iter().map(|it| it.name));
+    let split = move || async move { features::split_table(record, &names, &path) };
+    store::off_runtime(split).await.map_err(|error| match error {
+        features::Error::Invalid(text) => CliError::usage(format!("{text} {COUNTED}")),
+        error => CliError::internal(format!("cannot prepare the records: {error}")),
     })
 }
 
@@ -146,29 +193,17 @@ fn in_table(error: ClientError, rows: &[u64]) -> CliError {
 pub(super) async fn write(
     global: &Global,
     client: &ClusterClient,
-    group: &str,
+    (group, record): (&str, FeatureGroupRecord),
     done: &Done,
     only: Option<Target>,
 ) -> Result<()> {
-    let (mut records, mut historic) = (0, 0);
-    for check_only in [true, false] {
-        let file = File::open(done.file(RECORDS)).or_internal("cannot read the records")?;
-        let mut batches = Batches::new(file);
-        while let Some(batch) = batches.read().or_internal("cannot read the records")? {
-            let written =
-                client.write_batch(group, &batch, only, check_only).await.map_err(|error| {
-                    in_table(error, &batch.rows).with_hint(match check_only {
-                        true => "nothing was written".to_owned(),
-                        false => {
-                            format!("at least {records} rows were written, the oldest events first")
-                        }
-                    })
-                })?;
-            if !check_only {
-                (records, historic) = (records + written.records, historic + written.historic);
-            }
-        }
-    }
+    let lanes = check(client, (group, record), done, only).await;
+    let (lanes, sum) = (lanes.map_err(|it| it.with_hint("nothing was written"))?, Cell::default());
+    let sent = lanes.iter().map(|files| send(client, group, files, (only, false), &sum));
+    let sent = futures::future::try_join_all(sent).await;
+    let (records, historic) = sum.get();
+    let hint = format!("at least {records} rows were written, the oldest events first");
+    sent.map_err(|error| error.with_hint(hint))?;
     let mut text = format!("wrote {} to `{group}`", api::count(records, "row"));
     if historic > 0 {
         text += &format!("; for {historic} of them, the online store has a newer event");
