@@ -9,6 +9,7 @@
 mod counter;
 mod mail;
 mod moves;
+mod pair;
 mod reduce;
 mod rounds;
 mod segment;

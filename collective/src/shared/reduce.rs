@@ -5,7 +5,7 @@
 //! so it waits only once. A large one is done in pieces: a rank writes the others' shares to its
 //! window, combines its own share into its result window, and copies the others' results. It copies
 //! the results of the piece before, so it seldom waits. Each byte is copied into a window and out
-//! of one, and windows stay in the caches.
+//! of one, and windows stay in the caches. Two ranks have a faster way for sums: [`super::pair`].
 
 #![allow(unsafe_code, reason = "views of memory that other processes share")]
 
@@ -179,11 +179,21 @@ impl Shared {
         let Sums { counts, most, .. } = reducing.sums;
         assert_eq!(counts[self.rank], operands.partials.len(), "a partial per owned subtree");
         let bytes = operands.len * size_of::<T>() * most;
-        if self.ranks > 1 && bytes > DIRECT_BYTES.min(self.segment.window()) {
-            self.pieces(peers, reducing, operands)
-        } else {
-            self.direct(peers, reducing, operands)
+        if self.ranks == 1 || bytes <= DIRECT_BYTES.min(self.segment.window()) {
+            return self.direct(peers, reducing, operands);
         }
+        // In a pair, both ranks add all elements. That is too slow for half precision.
+        if const { size_of::<T>() >= 4 }
+            && *counts == [1, 1]
+            && !operands.scatter
+            && matches!(reducing.op, ReduceOp::Sum | ReduceOp::Avg)
+        {
+            let (call, buffers) =
+                ((reducing.site, reducing.op), (operands.partials[0], operands.outputs[0]));
+            // SAFETY: the caller's buffers: one for both, or a shared and a mutable slice.
+            return unsafe { self.sum_of_pair(peers, call, buffers, operands.len) };
+        }
+        self.pieces(peers, reducing, operands)
     }
 
     /// Every rank writes all its partials to its window and combines what it needs. A rank that is

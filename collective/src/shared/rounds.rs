@@ -7,8 +7,8 @@
 //! all have copied it. So ranks are at most one round apart, and nobody waits for a window while
 //! data are available. All ranks count the same rounds, and counters never go back.
 //!
-//! Every round carries its call. A rank compares it with its own before it uses any data: if the
-//! calls differ, both ranks get an error at once.
+//! A round that is published carries its call. A rank compares it with its own before it uses any
+//! data: if the calls differ, both ranks get an error at once.
 
 use std::time::{Duration, Instant};
 

@@ -39,7 +39,8 @@ const HEADERS_AT: usize = 3 * COUNTER_STRIDE;
 pub(crate) const HEADER_BYTES: usize = 64;
 /// Bytes of the group's nonce.
 pub(crate) const NONCE_BYTES: usize = 32;
-const MAGIC: [u8; 8] = *b"CHRTSHM2";
+/// Ends with the version of the layout and of the rounds.
+const MAGIC: [u8; 8] = *b"CHRTSHM3";
 /// Bytes of all windows of a host; with more ranks each window is smaller.
 const WINDOWS_BYTES: usize = 64 << 20;
 /// A window fits a second-level cache together with the rank's own data.
@@ -177,7 +178,7 @@ impl Segment {
             segment.base.as_ptr().copy_to_nonoverlapping(found.as_mut_ptr(), found.len());
         }
         if found[..MAGIC.len()] != MAGIC || found[MAGIC.len()..] != *nonce {
-            return Err(std::io::Error::other("it belongs to another group"));
+            return Err(std::io::Error::other("it belongs to another group or version"));
         }
         Ok(segment)
     }

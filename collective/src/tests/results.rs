@@ -255,6 +255,24 @@ fn a_negative_zero_and_nan_survive() {
     }
 }
 
+/// Over shared memory, the windows of two ranks change hands every second piece.
+#[test]
+pub(super) fn two_ranks_add_any_number_of_pieces_between_other_calls() {
+    const PIECE: usize = 24 << 10;
+    group(2, |rank, communicator| {
+        for len in [PIECE, 2 * PIECE, 2 * PIECE + 5, 4 * PIECE - 1, 4 * PIECE + 21, 7 * PIECE] {
+            let all = [0, 1].map(|rank| data::<f32>(rank, len));
+            for operation in [Operation::AllReduce, Operation::Broadcast, Operation::AllReduce] {
+                check(communicator, (operation, ReduceOp::Sum, 1), &all);
+            }
+        }
+        let mut sums = vec![f32::from_bits(f32::NAN.to_bits() + rank); 3 * PIECE + 3];
+        communicator.all_reduce((&mut sums).into(), ReduceOp::Sum).unwrap();
+        let all = communicator.gather_bytes(bytemuck::cast_slice(&sums)).unwrap();
+        assert!(all[0] == all[1], "the ranks have different NaN");
+    });
+}
+
 #[test]
 pub(super) fn bytes_of_different_lengths_reach_every_rank_and_too_many_are_refused() {
     group(4, |rank, communicator| {
@@ -329,6 +347,7 @@ super::also_over_memory_and_hosts!(
     lanes_have_the_same_bits_on_any_number_of_ranks,
     lanes_have_the_same_bits_in_more_rounds,
     a_negative_zero_and_nan_survive,
+    two_ranks_add_any_number_of_pieces_between_other_calls,
     bytes_of_different_lengths_reach_every_rank_and_too_many_are_refused,
     two_ranks_may_send_much_to_each_other_at_the_same_time,
     a_rank_that_is_blocked_in_a_send_takes_what_others_send_to_it,
