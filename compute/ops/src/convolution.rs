@@ -2,7 +2,8 @@
 //! (Dukhan 2019).
 //!
 //! Activations are matrices `[batch · height · width, channels]`, so the result of the product is
-//! the input of the next layer.
+//! the input of the next layer. A task takes whole images, and pads them itself. So an image tends to stay in the
+//! cache of one core from layer to layer.
 
 use std::borrow::Cow;
 
@@ -12,7 +13,11 @@ use rayon::prelude::*;
 
 use crate::fused::{FusedOp, apply, from_values, input, values};
 use crate::gpu::{self, convolution::PATCH_VALUES};
-use crate::matmul::{Matrix, multiply, product};
+use crate::matmul::{DEPTH, Matrix, multiply, task_size};
+use crate::parallel::{filled, rows_per_part, total, unwritten};
+
+/// A task of the weights' gradient takes about this many blocks of pixels at most, so that they stay in its cache.
+const BLOCKS: usize = 3;
 
 /// A convolution's sizes. The kernel is square, the padding is zeros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,9 +70,11 @@ impl<'a> Padded<'a> {
         if before + after == 0 {
             return Self { values: values.into(), batch, height, width, channels };
         }
-        let mut padded = vec![0f32; batch * rows * columns * channels];
+        let mut padded = unwritten(batch * rows * columns * channels);
         let images = padded.par_chunks_exact_mut(rows * columns * channels);
-        images.zip(values.par_chunks_exact(height * width * channels)).for_each(|(to, from)| {
+        let images = images.zip(values.par_chunks_exact(height * width * channels));
+        images.with_min_len(rows_per_part(height * width * channels)).for_each(|(to, from)| {
+            to.fill(0.0);
             let to = to.chunks_exact_mut(columns * channels).skip(before);
             for (to, from) in to.zip(from.chunks_exact(width * channels)) {
                 to[before * channels..][..from.len()].copy_from_slice(from);
@@ -90,12 +97,19 @@ impl<'a> Padded<'a> {
         cells: &[[usize; 2]],
     ) -> Matrix<'_> {
         let mut pixels = Vec::with_capacity(self.batch * rows * columns);
-        for row in 0..self.batch * rows {
-            let y = row / rows * self.height + row % rows * step;
-            pixels.extend((0..columns).map(|column| self.place(y, column * step)));
+        for y in 0..rows {
+            pixels.extend((0..columns).map(|x| self.place(y * step, x * step)));
         }
-        let channels = |&[y, x]: &[usize; 2]| (0..self.channels).map(move |c| self.place(y, x) + c);
-        Matrix::new(&self.values, pixels, cells.iter().flat_map(channels).collect())
+        for image in 1..self.batch {
+            pixels.extend_from_within(..rows * columns);
+            let first = self.place(image * self.height, 0);
+            pixels[image * rows * columns..].iter_mut().for_each(|pixel| *pixel += first);
+        }
+        let mut channels = Vec::with_capacity(cells.len() * self.channels);
+        for &[y, x] in cells {
+            channels.extend(self.place(y, x)..self.place(y, x + 1));
+        }
+        Matrix::new(&self.values, pixels, channels)
     }
 }
 
@@ -125,9 +139,70 @@ impl Convolution {
         x.patches([height, width], self.stride, &cells)
     }
 
+    /// Turns `from` into `pixels` rows of `channels` for each image, in parts of whole images. `compute` gets the sizes
+    /// of a part, its input and output, and the number of threads for it.
+    fn by_images(
+        &self,
+        from: &[f32],
+        [pixels, channels]: [usize; 2],
+        compute: impl Fn(Self, &[f32], &mut [f32], usize) + Sync,
+    ) -> Vec<f32> {
+        let (rows, threads) = (self.batch * pixels, rayon::current_num_threads());
+        let parts = rows.div_ceil(task_size([rows, channels], threads)[0]).max(1);
+        let (images, image) = (self.batch.div_ceil(parts), pixels * channels);
+        let fill = |index: usize, out: &mut [f32]| {
+            let (batch, each) = (out.len() / image, from.len() / self.batch);
+            let from = &from[index * images * each..][..batch * each];
+            let threads = threads.div_ceil(self.batch.div_ceil(images));
+            compute(Self { batch, ..*self }, from, out, threads);
+        };
+        filled(self.batch * image, images * image, fill).0
+    }
+
+    /// The gradient of the weights, which is a sum over all pixels.
+    fn weight_gradient(&self, x: &[f32], gradient: &[f32]) -> Vec<f32> {
+        let (rows, threads) = (self.output_rows(), rayon::current_num_threads());
+        let (pixels, image) = (rows / self.batch, self.height * self.width * self.channels);
+        let patch = self.kernel * self.kernel * self.channels;
+        // A product adds its terms in blocks. Tasks can compute these sums from their own images, without a change of any
+        // bit. That moves less data between cores, unless a sum is larger than its terms.
+        let (mut block, mut part) = (rows, rows);
+        if patch * self.outputs <= DEPTH * (self.channels + self.outputs) / 2 {
+            let blocks = (rows / DEPTH / threads).clamp(1, BLOCKS);
+            (block, part) = (DEPTH, DEPTH * blocks.max(pixels.div_ceil(DEPTH)));
+        }
+        let threads = threads.div_ceil(rows.div_ceil(part));
+        let parts =
+            gradient.par_chunks(part * self.outputs).enumerate().map(|(index, gradient)| {
+                let (start, end) = (index * part, rows.min((index + 1) * part));
+                let images = start / pixels..end.div_ceil(pixels);
+                let sizes = Self { batch: images.len(), ..*self };
+                let x = sizes.padded(&x[images.start * image..images.end * image]);
+                let patches = sizes.patches(&x).transposed();
+                let blocks =
+                    gradient.chunks(block * self.outputs).enumerate().map(|(index, gradient)| {
+                        let first = start % pixels + index * block;
+                        let patches =
+                            patches.part(0..patch, first..first + gradient.len() / self.outputs);
+                        let mut sum = unwritten(patch * self.outputs);
+                        let rows = sum.chunks_mut(self.outputs).collect();
+                        multiply(
+                            &patches,
+                            &Matrix::dense(gradient, self.outputs),
+                            None,
+                            rows,
+                            threads,
+                        );
+                        sum
+                    });
+                blocks.collect::<Vec<_>>()
+            });
+        total(parts.collect::<Vec<_>>().into_iter().flatten().collect())
+    }
+
     /// The gradient of the input. Pixels with the same remainders of row and column by the stride meet the same cells
     /// of the kernel, so that their gradient is a convolution of the output's gradient with these cells.
-    fn input_gradient(&self, gradient: &[f32], weight: &[f32]) -> Vec<f32> {
+    fn input_gradient(&self, [gradient, weight]: [&[f32]; 2], out: &mut [f32], threads: usize) {
         let Self { batch, height, width, channels, outputs, kernel, stride, padding } = *self;
         let (rows, columns) = self.output_size();
         // How far the cells that the first and the last pixels meet are outside the output.
@@ -136,13 +211,18 @@ impl Convolution {
             |size: usize, count: usize| ((size - 1 + padding) / stride + 1).saturating_sub(count);
         let after = beyond(height, rows).max(beyond(width, columns));
         let gradient = Padded::new(gradient, [batch, rows, columns, outputs], before, after);
-        let mut out = vec![0f32; batch * height * width * channels];
         let mut pixels: Vec<Vec<&mut [f32]>> = Vec::new();
-        pixels.resize_with(stride * stride, Vec::new);
-        for (row, values) in out.chunks_exact_mut(width * channels).enumerate() {
-            let pixels = &mut pixels[row % height % stride * stride..];
-            for (x, values) in (0..stride).cycle().zip(values.chunks_exact_mut(channels)) {
-                pixels[x].push(values);
+        let most = batch * height.div_ceil(stride) * width.div_ceil(stride);
+        pixels.resize_with(stride * stride, || Vec::with_capacity(most));
+        if stride == 1 {
+            pixels[0].extend(out.chunks_exact_mut(channels));
+        } else {
+            out.fill(0.0);
+            for (row, values) in out.chunks_exact_mut(width * channels).enumerate() {
+                let pixels = &mut pixels[row % height % stride * stride..];
+                for (x, values) in (0..stride).cycle().zip(values.chunks_exact_mut(channels)) {
+                    pixels[x].push(values);
+                }
             }
         }
         for (remainder, pixels) in pixels.into_iter().enumerate() {
@@ -167,9 +247,8 @@ impl Convolution {
             let weight = Matrix::new(weight, cells.collect(), channels.collect());
             let sizes = [(height, remainder[0]), (width, remainder[1])];
             let sizes = sizes.map(|(size, remainder)| (size - remainder).div_ceil(stride));
-            multiply(&gradient.patches(sizes, 1, &places), &weight, None, pixels);
+            multiply(&gradient.patches(sizes, 1, &places), &weight, None, pixels, threads);
         }
-        out
     }
 }
 
@@ -214,8 +293,11 @@ impl FusedOp<2> for Convolution {
 
     fn forward(&self, inputs: &[FlexTensor; 2], _keep: bool) -> (FlexTensor, Self::Saved) {
         let [x, weight] = inputs.each_ref().map(values);
-        let out =
-            product(&self.patches(&self.padded(x)), &Matrix::dense(weight, self.outputs), None);
+        let ((height, width), weight) = (self.output_size(), Matrix::dense(weight, self.outputs));
+        let out = self.by_images(x, [height * width, self.outputs], |part, x, out, threads| {
+            let rows = out.chunks_mut(self.outputs).collect();
+            multiply(&part.patches(&part.padded(x)), &weight, None, rows, threads);
+        });
         (from_values(out, &[self.output_rows(), self.outputs]), inputs.clone())
     }
 
@@ -227,13 +309,14 @@ impl FusedOp<2> for Convolution {
     ) -> [Option<FlexTensor>; 2] {
         let [x, weight] = saved.each_ref().map(values);
         let gradient = values(&gradient);
-        let d_x = || self.input_gradient(gradient, weight);
-        let d_weight = || {
-            let x = self.padded(x);
-            product(&self.patches(&x).transposed(), &Matrix::dense(gradient, self.outputs), None)
+        let d_x = || {
+            let sizes = [self.height * self.width, self.channels];
+            self.by_images(gradient, sizes, |part, gradient, out, threads| {
+                part.input_gradient([gradient, weight], out, threads);
+            })
         };
         let d_weight = || {
-            let d_weight = d_weight();
+            let d_weight = self.weight_gradient(x, gradient);
             let length = d_weight.len();
             from_values(d_weight, &[length])
         };

@@ -4,10 +4,11 @@
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
+use rayon::prelude::*;
 
 use crate::fused::{FusedOp, Input, apply, from_values, input, values, values_mut};
 use crate::gpu;
-use crate::parallel::{by_rows, make_rows, total};
+use crate::parallel::{make_rows, rows_per_part, total, unwritten};
 use crate::vector::add_rows;
 use crate::vectorized;
 
@@ -148,19 +149,20 @@ impl<const N: usize> FusedOp<N> for GroupNorm {
         let (channels, image) = (self.channels, self.pixels * self.channels);
         let weights = values(&saved.weight);
         let (source, output) = (values(&saved.x), values(&saved.output));
-        by_rows(values_mut(&mut gradient), image, |first, rows| {
-            vectorized!(for (d, &y) in rows.iter_mut().zip(&output[first * image..]) {
-                *d = if y > 0.0 { *d } else { 0.0 };
-            });
-        });
-        let masked = values(&gradient);
-        let (dx, sums_of_weights) = make_rows(source.len() / image, image, |first, dx| {
+        let (mut dx, images) = (unwritten(source.len()), rows_per_part(image));
+        let parts = dx.par_chunks_mut(images * image);
+        let parts = parts.zip(values_mut(&mut gradient).par_chunks_mut(images * image)).enumerate();
+        let sums_of_weights = parts.map(|(part, (dx, dy))| {
             // Of the weights, then of the biases.
             let mut gradients = vec![0f32; 2 * channels];
             let (dw, db) = gradients.split_at_mut(channels);
             vectorized!({
-                for (index, dx) in (first..).zip(dx.chunks_exact_mut(image)) {
-                    let [x, dy] = [source, masked].map(|all| &all[index * image..][..image]);
+                let pairs = dx.chunks_exact_mut(image).zip(dy.chunks_exact_mut(image));
+                for (index, (dx, dy)) in (part * images..).zip(pairs) {
+                    let [x, y] = [source, output].map(|all| &all[index * image..][..image]);
+                    for (d, &y) in dy.iter_mut().zip(y) {
+                        *d = if y > 0.0 { *d } else { 0.0 };
+                    }
                     let [means, spread] = &saved.statistics[index];
                     let mean = self.run_of(|c| means[c]);
                     let mut sums = self.per_channel([x, &mean, dy], |_, dy| dy);
@@ -188,7 +190,7 @@ impl<const N: usize> FusedOp<N> for GroupNorm {
             });
             gradients
         });
-        let mut dw = total(sums_of_weights);
+        let mut dw = total(sums_of_weights.collect());
         let db = dw.split_off(channels);
         let shape = [source.len() / channels, channels];
         let mut gradients = [

@@ -6,6 +6,7 @@
 //! threads.
 
 mod attention;
+mod awake;
 mod convolution;
 mod cross_entropy;
 mod device;
@@ -38,6 +39,7 @@ pub mod testing;
 mod vector;
 
 pub use attention::{Heads, causal_attention};
+pub use awake::Awake;
 pub use convolution::{Convolution, convolution, convolution_of_images};
 pub use cross_entropy::cross_entropy;
 pub use device::Device;
@@ -49,7 +51,7 @@ pub use head_norms::head_norms;
 pub use hook::{enter_group, leave_group, with_gradient};
 pub use linear::{Activation, CUBE as GELU_CUBE, SLOPE as GELU_SLOPE, linear, linear_transposed};
 pub use low_rank::{LowRank, adapted_linear};
-pub use matmul::{Factor, Matrix, Plus, bf16_instructions, multiply, product, round_factors};
+pub use matmul::{Factor, Matrix, Plus, bf16_instructions, product, round_factors};
 pub use matrices::{Matrices, PostponedGradient, stand_in};
 pub use mode::{Mode, StepKey};
 pub use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};

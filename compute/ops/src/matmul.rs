@@ -113,25 +113,35 @@ impl<'a> Matrix<'a> {
 /// `a · b`, with all threads. The `bias` is added to every row.
 pub fn product(a: &Matrix<'_>, b: &Matrix<'_>, bias: Option<&[f32]>) -> Vec<f32> {
     let mut out = unwritten(a.rows.len() * b.columns.len());
-    multiply(a, b, bias, out.chunks_mut(b.columns.len()).collect());
+    multiply(a, b, bias, out.chunks_mut(b.columns.len()).collect(), rayon::current_num_threads());
     out
 }
 
-/// Writes the rows of [`product`] to `out`.
-pub fn multiply(a: &Matrix<'_>, b: &Matrix<'_>, bias: Option<&[f32]>, mut out: Vec<&mut [f32]>) {
-    let [rows, columns] = task_size([out.len(), b.columns.len()], rayon::current_num_threads());
+/// Writes the rows of [`product`] to `out`, in tasks for so many threads.
+pub(crate) fn multiply(
+    a: &Matrix<'_>,
+    b: &Matrix<'_>,
+    bias: Option<&[f32]>,
+    mut out: Vec<&mut [f32]>,
+    threads: usize,
+) {
+    let [rows, columns] = task_size([out.len(), b.columns.len()], threads);
     out.par_chunks_mut(rows).enumerate().for_each(|(index, out)| {
         let a = &a.part(index * rows..index * rows + out.len(), 0..a.columns.len());
-        columns_of(out, columns).par_iter_mut().enumerate().for_each(|(index, out)| {
+        let task = |index: usize, out: &mut [&mut [f32]]| {
             let columns = index * columns..index * columns + out[0].len();
             let plus = bias.map_or(Plus::Nothing, |bias| Plus::Bias(&bias[columns.clone()]));
             Factor::new(b.part(0..b.rows.len(), columns)).multiply(a, plus, out);
-        });
+        };
+        if columns >= b.columns.len() {
+            return task(0, out);
+        }
+        columns_of(out, columns).par_iter_mut().enumerate().for_each(|(at, out)| task(at, out));
     });
 }
 
 /// Rows and columns of the result that one task computes, in whole tiles.
-fn task_size([rows, columns]: [usize; 2], threads: usize) -> [usize; 2] {
+pub(crate) fn task_size([rows, columns]: [usize; 2], threads: usize) -> [usize; 2] {
     let tile = (tile::ROWS, panel_width(columns));
     let size = |down: usize, across: usize| {
         [

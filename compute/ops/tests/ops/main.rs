@@ -312,6 +312,46 @@ fn convolution_is_exact_for_every_shape_in_use() {
     }
 }
 
+/// Tasks take whole images, or blocks of pixels that begin within an image.
+#[test]
+fn a_convolution_in_tasks_has_the_bits_of_one_product() {
+    let device = Device::flex().autodiff();
+    for (batch, side, channels, stride) in [(41, 7, 3, 1), (3, 41, 2, 2), (9, 7, 48, 1)] {
+        let (height, width, outputs) = (side, side, channels + 1);
+        let sizes =
+            Convolution { batch, height, width, channels, outputs, kernel: 3, stride, padding: 1 };
+        let (along, patch) = (side.div_ceil(stride), 9 * channels);
+        let rows = batch * along * along;
+        let x = noise("x", batch * side * side * channels);
+        let (weight, slopes) = (noise("weight", patch * outputs), noise("slopes", rows * outputs));
+        let patches = (0..rows * patch).map(|at| {
+            let (pixel, cell) = (at / patch, at % patch / channels);
+            let place = |pixel: usize, cell: usize| (pixel % along * stride + cell).wrapping_sub(1);
+            let (row, column) = (place(pixel / along, cell / 3), place(pixel, cell % 3));
+            if row >= side || column >= side {
+                return 0.0;
+            }
+            x[((pixel / along / along * side + row) * side + column) * channels + at % channels]
+        });
+        let patches: Vec<f32> = patches.collect();
+        let patches = Matrix::dense(&patches, patch);
+        let forward = product(&patches, &Matrix::dense(&weight, outputs), None);
+        let backward = product(&patches.transposed(), &Matrix::dense(&slopes, outputs), None);
+        check_threads(|| {
+            let [x, weight] = [&x, &weight].map(|it| tensor_from_slice(it, &device).require_grad());
+            let images = x.clone().reshape([batch * side * side, channels]);
+            let output = convolution(images, weight.clone(), sizes);
+            assert!(tensor_into_vec(output.clone()) == forward, "{sizes:?}");
+            let slopes = tensor_from_slice(&slopes, &device).reshape([rows, outputs]);
+            let gradients = (output * slopes).sum().backward();
+            let [x, weight] =
+                [x, weight].map(|it| tensor_into_vec(it.grad(&gradients).expect("a gradient")));
+            assert!(weight == backward, "{sizes:?}");
+            (0.0, x)
+        });
+    }
+}
+
 #[test]
 fn group_norm_is_exact_with_and_without_shortcut() {
     // More pixels than are taken at a time.

@@ -28,6 +28,7 @@ impl Trainer {
     /// has succeeded.
     pub(super) fn step(&mut self, held: &mut Held) -> Result<Option<StepMetrics>, TrainError> {
         let begin = self.updating_since.take().unwrap_or_else(Instant::now);
+        let _awake = held.device.gpu().is_none().then(ops::Awake::begin);
         let mut time = StepTime::default();
         let step = held.step().0;
         let global = u64::from(held.spec.batch.global.get());
