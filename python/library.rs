@@ -129,6 +129,10 @@ impl Library {
 
     /// The one with this name.
     pub fn named(name: &str) -> Option<&'static Self> {
+        // Every job asks, and parsing all files would delay the start of those that need no library.
+        let is_in =
+            |(path, text): (&str, &str)| path.ends_with("/schema.toml") && text.contains(name);
+        crate::below("algorithms/").find(|file| is_in(*file))?;
         ALL.iter().find(|it| it.schema.name == name)
     }
 
