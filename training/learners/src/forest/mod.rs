@@ -1,6 +1,7 @@
 //! Random Cut Forest: anomaly scores of rows, of shingles of a series, and of a stream of requests.
 
 mod model;
+mod registers;
 mod score;
 #[cfg(test)]
 mod tests;

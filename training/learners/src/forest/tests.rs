@@ -1,4 +1,5 @@
-use super::score::scores;
+use super::registers::Plain;
+use super::score::{scores, scores_with};
 use super::tree::{Cut, NONE, PAD, Tree};
 use crate::random::Random;
 
@@ -76,4 +77,22 @@ fn the_score_is_the_expected_inverse_depth_of_the_inserted_point() {
     let [inserted, anew] = [inserted, anew].map(|sum| sum / 4000.0 * 16_f32.log2());
     assert!((inserted / anew - 1.0).abs() < 0.03, "{inserted} {anew}");
     assert!((score / anew - 1.0).abs() < 0.03, "{score} {anew}");
+}
+
+#[test]
+fn a_score_has_the_same_bits_alone_in_a_block_and_without_avx2() {
+    let random = &mut Random::new(2, "test", &[]);
+    for width in [PAD, 2 * PAD, 3 * PAD] {
+        // The first points repeat, so that leaves have copies.
+        let mut points: Vec<f32> = (0..150 * width).map(|_| random.normal() as f32).collect();
+        points.copy_within(..5 * width, 5 * width);
+        let mut grow = |size: usize| {
+            let cut = |low: &[f32], high: &[f32]| Some(Cut::random(low, high, random));
+            Tree::grow(&points[..size * width], width, cut).unwrap()
+        };
+        let trees = [1, 2, 20, 64].map(&mut grow);
+        let alone: Vec<f32> = points.chunks(width).map(|point| scores(&trees, point)[0]).collect();
+        assert_eq!(scores(&trees, &points), alone);
+        assert_eq!(scores_with(Plain, &trees, &points), alone);
+    }
 }
