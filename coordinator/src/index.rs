@@ -2,15 +2,22 @@
 //!
 //! It consists of two SQLite databases with the same tables: one in memory for the records in Raft, and a file for the
 //! archived ones. Both are caches. Raft's thread does no work for them, and the leader's loop only reads single records.
+//!
+//! SQLite only stores. The cells are in sorted columns (`block.rs`, `column.rs`), which `select.rs` searches.
 
 mod archived;
+mod block;
+mod column;
+mod documents;
 mod experiments;
 mod lists;
+mod matcher;
 mod query;
 mod select;
 mod table;
 #[cfg(test)]
 mod tests;
+mod value;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -112,7 +119,7 @@ impl Index {
             };
             if records.live(&kind, &id_prefix).all(|(key, record)| add(key.id.clone(), record.clone())) {
                 let visit = |id: String, record| is_hidden(&records, &kind, &id) || add(id, record);
-                archived.read(needed, |db| archived::each(db, &kind, &id_prefix, visit))?;
+                archived.read(needed, |db| archived::each(db, &kind, &id_prefix, "", visit))?;
             }
             if bytes > LIST_BYTES_MAX {
                 return Err(Status::resource_exhausted(format!(

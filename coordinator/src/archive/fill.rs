@@ -1,6 +1,6 @@
 //! Gives a stopped cluster a long history without running its jobs, for benchmarks.
 
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::time::Duration;
 
 use coordinator_core::records::{HEAD, Head, KIND_ARCHIVE};
@@ -10,6 +10,9 @@ use store::Store;
 
 use super::segments::{Segments, next_batch};
 use crate::raft_node::RaftHandle;
+
+/// Batches in a segment. The leader would have merged so many long ago.
+const MERGED: usize = 3;
 
 /// Archives the records in `lines`, which are like those of a segment, and returns their number. `raft` is the only
 /// node of its group, and no coordinator uses it. After an error no record is added.
@@ -24,10 +27,12 @@ pub(crate) async fn fill_archive(
         return Err("the cluster has archived records already: use a new folder".into());
     }
     let (segments, mut head, mut count, mut wrong) = (Segments(store), Head::default(), 0, None);
-    let lines = serde_json::Deserializer::from_reader(lines).into_iter::<Entry>();
-    let mut entries = lines.map_while(|line| line.map_err(|error| wrong = Some(error)).ok()).fuse();
+    let parse = |line: std::io::Result<String>| Ok(serde_json::from_str::<Entry>(&line?)?);
+    let lines = BufReader::with_capacity(1 << 20, lines).lines().map(parse);
+    let keep = |line: std::io::Result<Entry>| line.map_err(|error| wrong = Some(error)).ok();
+    let mut entries = lines.map_while(keep).fuse();
     loop {
-        let batch = next_batch(&mut entries);
+        let batch = Vec::from_iter((0..MERGED).flat_map(|_| next_batch(&mut entries)));
         if batch.is_empty() {
             break;
         }

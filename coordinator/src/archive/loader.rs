@@ -222,9 +222,10 @@ impl Archive for Loader {
         &self,
         kind: &str,
         prefix: &str,
+        from: &str,
         limit: usize,
     ) -> Result<Vec<(RecordKey, Versioned)>, String> {
-        self.index.list(kind, prefix, limit).map_err(|error| error.to_string())
+        self.index.list(kind, prefix, from, limit).map_err(|error| error.to_string())
     }
 
     fn children(&self, parent: &RecordKey, limit: usize) -> Result<Vec<RecordKey>, String> {

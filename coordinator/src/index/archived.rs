@@ -7,30 +7,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api::lock;
-use coordinator_core::filter::Key;
+use coordinator_core::filter::{Cell, Key, Predicate, Test};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::{RecordKey, Versioned};
-use rusqlite::{Connection, ErrorCode, OptionalExtension, TransactionBehavior, params};
+use rusqlite::{Connection, ErrorCode, OptionalExtension, TransactionBehavior};
 use tokio::sync::watch;
 use tonic::Status;
 use tracing::warn;
 
-use super::table::{self, Writer};
+use super::documents::{self, Dictionaries, Packed};
+use super::select::Selection;
+use super::table::{self, Listing};
 
 /// Grows with every change of the tables, or of the meaning of a cell.
-const FORMAT: u32 = 5;
+const FORMAT: u32 = 6;
 /// Free space below which no more records should be archived.
 const ROOM_BYTES: u64 = 16 << 20;
 /// Longest time that a request waits for segments.
 const LOAD_WAIT: Duration = Duration::from_secs(8);
+/// Reading a record takes longer than storing it, so this is done on up to so many threads.
+const THREADS_MAX: usize = 4;
+/// Fewer records get no thread of their own.
+const SHARE_MIN: usize = if cfg!(test) { 4 } else { 256 };
 
 const SCHEMA: &str = "
+    PRAGMA page_size = 16384;
     PRAGMA synchronous = OFF;
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = NORMAL;
     PRAGMA journal_size_limit = 16777216;
-    PRAGMA wal_autocheckpoint = 4000;
-    CREATE TABLE IF NOT EXISTS documents (row INTEGER PRIMARY KEY, json BLOB);
+    PRAGMA wal_autocheckpoint = 1000;
     CREATE TABLE IF NOT EXISTS progress (layout TEXT, position INTEGER);";
 /// For each connection.
 const SETTINGS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -32768;";
@@ -103,6 +109,7 @@ impl Archived {
         to: u64,
         entries: impl IntoIterator<Item = (RecordKey, Option<Versioned>)>,
     ) -> Result<()> {
+        let mut entries = Vec::from_iter(entries);
         self.with(&self.writer, |db| {
             let db = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
             let found = position(&db)?;
@@ -110,18 +117,27 @@ impl Archived {
                 self.progress.send_replace(Progress { position: found, stall: None });
                 return Err(IndexError::Moved);
             }
-            let mut writer = Writer::new(&db);
-            for (key, record) in entries {
-                if let Some((row, _)) = table::find(&db, &key.kind, &key.id)? {
-                    writer.remove(row)?;
-                    db.prepare_cached("DELETE FROM documents WHERE row = ?")?.execute([row])?;
-                }
-                let Some(mut record) = record else { continue };
-                let row = writer.insert(&key, &mut record)?;
-                let values = params![row, &*record.json];
-                db.prepare_cached("INSERT INTO documents VALUES (?, ?)")?.execute(values)?;
+            let mut dictionaries = Dictionaries::default();
+            for (key, record) in &entries {
+                record
+                    .as_ref()
+                    .map(|it| dictionaries.provide(&db, &key.kind, &it.json))
+                    .transpose()?;
             }
-            writer.finish()?;
+            let prepared = prepare(&mut entries, &dictionaries);
+            let mut table = table::Writer::new(&db);
+            let mut documents = documents::Writer::new(&db, &dictionaries);
+            for ((key, _), prepared) in entries.into_iter().zip(prepared) {
+                if let Some((row, _)) = table::find(&db, &key.kind, &key.id)? {
+                    table.remove(&key.kind, row)?;
+                    documents.remove(row)?;
+                }
+                if let Some((version, listing, packed)) = prepared {
+                    documents.insert(table.insert(key, version, listing)?, packed)?;
+                }
+            }
+            table.finish()?;
+            documents.finish()?;
             db.execute("UPDATE progress SET position = ?", [to.cast_signed()])?;
             db.commit()?;
             self.progress.send_replace(Progress { position: to, stall: None });
@@ -133,17 +149,17 @@ impl Archived {
         self.with(&self.points, |db| Ok(get(db, kind, id)?))
     }
 
-    /// The first records of a kind whose ids begin with `id_prefix`.
+    /// The first records of a kind whose ids begin with `id_prefix`, from the id `from` on.
     pub(crate) fn list(
         &self,
         kind: &str,
         id_prefix: &str,
+        from: &str,
         limit: usize,
     ) -> Result<Vec<(RecordKey, Versioned)>> {
-        let is_long = id_prefix.is_empty() && limit == usize::MAX;
-        self.with(if is_long { &self.lists } else { &self.points }, |db| {
+        self.with(&self.points, |db| {
             let mut found = Vec::new();
-            each(db, kind, id_prefix, |id, record| {
+            each(db, kind, id_prefix, from, |id, record| {
                 found.push((RecordKey::new(kind, id), record));
                 found.len() < limit
             })?;
@@ -153,33 +169,30 @@ impl Archived {
 
     /// Some records of any kind that have an id in a field, such as that of their parent.
     pub(crate) fn having(&self, field: &str, id: &str, limit: usize) -> Result<Vec<RecordKey>> {
-        let text = "SELECT r.kind, r.id FROM fields f CROSS JOIN cells c INDEXED BY ordered ON c.field = f.field \
-                    CROSS JOIN records r ON r.row = c.row WHERE f.name = ?4 AND f.kind = ?1 AND c.value = ?2 LIMIT ?3";
-        let mut found = Vec::new();
-        for kind in KINDS {
-            let limit = sql_limit(limit - found.len());
-            found.extend(
-                self.keys(text, params![kind.name(), table::Stored(Key::parse(id)), limit, field])?,
-            );
-        }
-        Ok(found)
+        let predicate = Predicate::OneOf(vec![Cell { key: Key::parse(id), text: None }]);
+        let test = Test { field: field.to_owned(), predicate, is_negated: false };
+        self.keys(KINDS.iter().map(|kind| Selection::of(kind.name(), &test)), limit)
     }
 
     /// The records of a kind that ended first, and before a time.
     pub(crate) fn ended_before(&self, kind: &str, ms: u64, limit: usize) -> Result<Vec<RecordKey>> {
-        let text = "SELECT r.kind, r.id FROM cells c INDEXED BY ordered CROSS JOIN records r ON r.row = c.row \
-                    WHERE c.field = (SELECT field FROM fields WHERE kind = ?1 AND name = 'ended') AND c.value < ?2 \
-                    ORDER BY c.value LIMIT ?3";
-        self.keys(text, params![kind, i64::try_from(ms).unwrap_or(i64::MAX), sql_limit(limit)])
+        let predicate = Predicate::Compares("<", Key::Integer(ms.try_into().unwrap_or(i64::MAX)));
+        let test = Test { field: "ended".to_owned(), predicate, is_negated: false };
+        self.keys([Selection { order: Some("ended"), ..Selection::of(kind, &test) }], limit)
     }
 
-    fn keys(&self, text: &str, values: impl rusqlite::Params) -> Result<Vec<RecordKey>> {
+    fn keys<'a>(
+        &self,
+        selections: impl IntoIterator<Item = Selection<'a>>,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>> {
         self.with(&self.points, |db| {
-            let mut statement = db.prepare_cached(text)?;
-            let key = |found: &rusqlite::Row<'_>| {
-                Ok(RecordKey { kind: found.get(0)?, id: found.get(1)? })
-            };
-            Ok(statement.query_map(values, key)?.collect::<rusqlite::Result<_>>()?)
+            let (db, mut keys) = (db.transaction()?, Vec::new());
+            for selection in selections {
+                let places = selection.run(&db, None, limit - keys.len())?;
+                keys.extend(places.into_iter().map(|it| RecordKey { kind: it.kind, id: it.id }));
+            }
+            Ok(keys)
         })
     }
 
@@ -256,38 +269,57 @@ impl Archived {
     }
 }
 
-fn sql_limit(limit: usize) -> i64 {
-    i64::try_from(limit).unwrap_or(-1)
+/// The version, the cells and the document of each entry that is no deletion.
+fn prepare(
+    entries: &mut [(RecordKey, Option<Versioned>)],
+    dictionaries: &Dictionaries,
+) -> Vec<Option<(u64, Option<Listing>, Packed)>> {
+    let work = |share: &mut [(RecordKey, Option<Versioned>)]| {
+        let mut pack = dictionaries.packer();
+        Vec::from_iter(share.iter_mut().map(|(key, record)| {
+            let mut record = record.take()?;
+            let listing = Listing::of(key, &mut record);
+            Some((record.version, listing, pack(key, &record.json)))
+        }))
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+    let length = entries.len().div_ceil(threads).max(SHARE_MIN);
+    std::thread::scope(|scope| {
+        let mut shares = entries.chunks_mut(length);
+        let own = shares.next();
+        let others = Vec::from_iter(shares.map(|share| scope.spawn(move || work(share))));
+        let mut all = own.map(work).unwrap_or_default();
+        for other in others {
+            all.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        }
+        all
+    })
 }
 
 fn position(db: &Connection) -> rusqlite::Result<u64> {
     db.query_row("SELECT position FROM progress", [], |found| found.get(0).map(i64::cast_unsigned))
 }
 
-fn versioned(found: &rusqlite::Row<'_>) -> rusqlite::Result<Versioned> {
-    let json = found.get_ref(1)?.as_blob()?.into();
-    Ok(Versioned { version: found.get::<_, i64>(0)?.cast_unsigned(), json })
-}
-
 pub(super) fn get(db: &Connection, kind: &str, id: &str) -> rusqlite::Result<Option<Versioned>> {
-    let text =
-        "SELECT version, json FROM records JOIN documents USING (row) WHERE kind = ? AND id = ?";
-    db.prepare_cached(text)?.query_row([kind, id], versioned).optional()
+    let text = format!("{} WHERE records.kind = ? AND id = ?", documents::SELECT);
+    db.prepare_cached(&text)?.query_row([kind, id], documents::read).optional()
 }
 
-/// Visits the records of a kind whose ids begin with `id_prefix`, in their order, as long as `visit` returns true.
+/// Visits the records of a kind whose ids begin with `id_prefix`, in their order and from the id `from` on, as long as
+/// `visit` returns true.
 pub(super) fn each(
     db: &Connection,
     kind: &str,
     id_prefix: &str,
+    from: &str,
     mut visit: impl FnMut(String, Versioned) -> bool,
 ) -> rusqlite::Result<()> {
-    let text = "SELECT version, json, id FROM records JOIN documents USING (row) WHERE kind = ? AND id >= ? ORDER BY id";
-    let mut statement = db.prepare_cached(text)?;
-    let mut rows = statement.query([kind, id_prefix])?;
+    let text = format!("{} WHERE records.kind = ? AND id >= ? ORDER BY id", documents::SELECT);
+    let mut statement = db.prepare_cached(&text)?;
+    let mut rows = statement.query([kind, id_prefix.max(from)])?;
     while let Some(found) = rows.next()? {
-        let id: String = found.get(2)?;
-        if !id.starts_with(id_prefix) || !visit(id, versioned(found)?) {
+        let id: String = found.get(3)?;
+        if !id.starts_with(id_prefix) || !visit(id, documents::read(found)?) {
             break;
         }
     }
@@ -317,6 +349,7 @@ fn open(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
 fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
     let connection = || {
         let db = Connection::open(path)?;
+        db.set_prepared_statement_cache_capacity(table::STATEMENTS_MAX);
         db.execute_batch(SETTINGS).map(|()| db)
     };
     let writer = connection()?;
@@ -326,8 +359,11 @@ fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
     match found.optional()? {
         Some(found) if found == layout => {}
         Some(_) => return Err(IndexError::Foreign),
+        // Its writer was killed while it created the tables, and may have been another release.
+        None if writer.table_exists(None::<&str>, "documents")? => return Err(IndexError::Foreign),
         None => {
             table::create(&writer)?;
+            writer.execute_batch(documents::SCHEMA)?;
             writer.execute("INSERT INTO progress VALUES (?, 0)", [layout])?;
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::document::nearest;
 use api::protocol::query::{PAGE_BYTES_MAX, Wanted, has_field};
 use api::tracking::{KIND_EXPERIMENT, RUN_KINDS};
-use coordinator_core::filter::{NAMED, shown};
+use coordinator_core::filter::{Cell, NAMED, Predicate, Test, shown};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::{RecordKey, Records, Versioned};
 use rusqlite::{Connection, Result};
@@ -13,7 +13,8 @@ use serde_json::json;
 
 use super::experiments::Discarded;
 use super::query::Checked;
-use super::select::Place;
+use super::select::{Place, Selection};
+use super::table::Listing;
 use super::{archived, table};
 
 /// The cells of the records in Raft, in memory. They are only brought up to date when a list needs them.
@@ -27,6 +28,8 @@ pub(super) struct Live {
 impl Live {
     pub(super) fn new() -> Result<Self> {
         let db = Connection::open_in_memory()?;
+        db.set_prepared_statement_cache_capacity(table::STATEMENTS_MAX);
+        db.execute_batch("PRAGMA temp_store = MEMORY")?;
         table::create(&db)?;
         Ok(Self { db, applied: None })
     }
@@ -50,10 +53,13 @@ impl Live {
             let record = records.get_live(&key.kind, &key.id);
             match table::find(&db, &key.kind, &key.id)? {
                 Some((_, version)) if record.is_some_and(|it| it.version == version) => continue,
-                Some((row, _)) => writer.remove(row)?,
+                Some((row, _)) => writer.remove(&key.kind, row)?,
                 None => {}
             }
-            record.map(|record| writer.insert(&key, &mut record.clone())).transpose()?;
+            if let Some(record) = record {
+                let listing = Listing::of(&key, &mut record.clone());
+                writer.insert(key, record.version, listing)?;
+            }
         }
         writer.finish()?;
         db.commit()?;
@@ -66,9 +72,6 @@ impl Live {
 pub(super) fn is_hidden(records: &Records, kind: &str, id: &str) -> bool {
     records.get_live(kind, id).is_some() || records.is_deleted(&RecordKey::new(kind, id))
 }
-
-/// If more fields are chosen, it is faster to read all cells of a record.
-const LOOKED_UP_MAX: usize = 64;
 
 /// The fields that a page of cells has.
 struct Chosen<'a> {
@@ -111,7 +114,7 @@ impl Sources<'_> {
         // Documents are copied, not read.
         let (mut json, mut count) = (b"{\"records\":[".to_vec(), 0);
         for place in places.iter().take(query.limit) {
-            let is_discarded = self.is_in(place, &discarded)?;
+            let is_discarded = self.is_in(query, place, &discarded)?;
             let Versioned { version, json: record } = match &chosen {
                 Some(chosen) => self.cells(place, chosen, is_discarded)?,
                 None => self.record(place)?,
@@ -158,47 +161,43 @@ impl Sources<'_> {
     fn discarded(&self, query: &Checked) -> Result<Discarded> {
         let mut ids = BTreeSet::new();
         if query.needs_experiments() {
-            ids.extend(table::ids_with(self.archived, KIND_EXPERIMENT, "discarded")?);
+            let (field, predicate) = ("discarded".to_owned(), Predicate::Present);
+            let test = Test { field, predicate, is_negated: false };
+            let find = |db| Selection::of(KIND_EXPERIMENT, &test).run(db, None, usize::MAX);
+            ids.extend(find(self.archived)?.into_iter().map(|it| it.id));
             ids.retain(|id| !is_hidden(self.records, KIND_EXPERIMENT, id));
-            ids.extend(table::ids_with(&self.live.db, KIND_EXPERIMENT, "discarded")?);
+            ids.extend(find(&self.live.db)?.into_iter().map(|it| it.id));
         }
         Ok(Discarded::new(ids))
     }
 
     /// Whether it is a run of a discarded experiment.
-    fn is_in(&self, place: &Place, discarded: &Discarded) -> Result<bool> {
-        if discarded.ids.is_empty() || !RUN_KINDS.contains(&place.kind.as_str()) {
+    fn is_in(&self, query: &Checked, place: &Place, discarded: &Discarded) -> Result<bool> {
+        let excludes = |test: &&Test| test.field == "discarded" && test.is_negated;
+        if discarded.ids.is_empty()
+            || !RUN_KINDS.contains(&place.kind.as_str())
+            || query.selection(&place.kind).tests.iter().any(excludes)
+        {
             return Ok(false);
         }
-        let (db, row, _) = self.row(place)?;
-        let experiment = table::cell(db, row, &place.kind, "experiment")?;
-        Ok(experiment.is_some_and(|cell| discarded.ids.contains(&cell.key.written())))
+        let experiment = self.all_cells(place)?.1.into_iter().find(|it| it.0 == "experiment");
+        Ok(experiment.is_some_and(|(_, cell)| discarded.ids.contains(&cell.key.written())))
     }
 
-    /// The database that has the cells of a record, their row, and its version.
-    fn row(&self, Place { kind, id, .. }: &Place) -> Result<(&Connection, i64, u64)> {
-        let db =
-            if self.records.get_live(kind, id).is_some() { &self.live.db } else { self.archived };
-        let (row, version) =
-            table::find(db, kind, id)?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
-        Ok((db, row, version))
+    /// The version and the cells of a record. Its document has them in one place, which the columns do not.
+    fn all_cells(&self, place: &Place) -> Result<(u64, Vec<(String, Cell)>)> {
+        let mut record = self.record(place)?;
+        let cells = table::cells_of(&RecordKey::new(&place.kind, &place.id), &mut record);
+        Ok((record.version, cells.map(|(_, cells)| cells).unwrap_or_default()))
     }
 
     /// Some fields of a record, as a document.
     fn cells(&self, place: &Place, chosen: &Chosen<'_>, is_discarded: bool) -> Result<Versioned> {
-        let ((db, row, version), mut found) = (self.row(place)?, BTreeMap::new());
-        if chosen.groups.is_empty() && chosen.names.len() <= LOOKED_UP_MAX {
-            for name in &chosen.names {
-                let cell = table::cell(db, row, &place.kind, name)?;
-                found.extend(cell.map(|cell| ((*name).to_owned(), cell.into_value())));
+        let ((version, cells), mut found) = (self.all_cells(place)?, BTreeMap::new());
+        for (name, cell) in cells {
+            if chosen.names.contains(name.as_str()) || has_field(&chosen.groups, &name) {
+                found.entry(name).or_insert_with(|| cell.into_value());
             }
-        } else {
-            table::each_cell(db, row, |name, cell| {
-                if chosen.names.contains(name) || has_field(&chosen.groups, name) {
-                    found.insert(name.to_owned(), cell()?.into_value());
-                }
-                Ok(())
-            })?;
         }
         if is_discarded && chosen.names.contains("discarded") {
             found.insert("discarded".into(), "true".into());
@@ -223,13 +222,7 @@ impl Sources<'_> {
             return Ok(names);
         }
         for place in self.places(query, &self.discarded(query)?)?.iter().take(query.limit) {
-            let (db, row, _) = self.row(place)?;
-            table::each_cell(db, row, |name, _| {
-                if !names.contains(name) {
-                    names.insert(name.to_owned());
-                }
-                Ok(())
-            })?;
+            names.extend(self.all_cells(place)?.1.into_iter().map(|(name, _)| name));
         }
         Ok(names)
     }
@@ -288,29 +281,15 @@ impl Sources<'_> {
 
     /// The number of records by kind and state.
     pub(super) fn counts(&self) -> Result<Vec<(&'static str, String, u64)>> {
-        let text =
-            "SELECT value, count(*) FROM cells INDEXED BY ordered WHERE field = ? GROUP BY value";
-        let mut counts: BTreeMap<(&str, String), i64> = BTreeMap::new();
+        let mut all = Vec::new();
         for kind in KINDS.iter().map(|kind| kind.name()) {
-            for db in [&self.live.db, self.archived] {
-                let mut statement = db.prepare_cached(text)?;
-                let mut rows = statement.query([table::field(db, kind, "state")?])?;
-                while let Some(found) = rows.next()? {
-                    *counts.entry((kind, found.get(0)?)).or_default() += found.get::<_, i64>(1)?;
-                }
+            let own = self.records.entries().filter(|(key, _)| key.kind == kind);
+            let mut counts = table::states(self.archived, kind, own.map(|it| it.0.id.as_str()))?;
+            for (state, count) in table::states(&self.live.db, kind, std::iter::empty())? {
+                *counts.entry(state).or_default() += count;
             }
-            let state = table::field(self.archived, kind, "state")?;
-            let text = "SELECT value FROM records JOIN cells USING (row) WHERE kind = ? AND id = ? AND field = ?";
-            let mut statement = self.archived.prepare_cached(text)?;
-            for (key, _) in self.records.entries().filter(|(key, _)| key.kind == kind) {
-                if let Some(hidden) = statement.query((kind, &key.id, state))?.next()? {
-                    *counts.entry((kind, hidden.get(0)?)).or_default() -= 1;
-                }
-            }
+            all.extend(counts.into_iter().map(|(state, count)| (kind, state, count)));
         }
-        Ok(counts
-            .into_iter()
-            .map(|((kind, state), count)| (kind, state, count.cast_unsigned()))
-            .collect())
+        Ok(all)
     }
 }

@@ -1,20 +1,19 @@
 //! Finds the records of one kind in one database that belong on a page.
 //!
-//! A statement reads one range of the index `ordered`, and looks up the other cells of each record in it. SQLite has no
-//! statistics of such a table, so the range is chosen here: first the beginning of the list, which often fills the page,
-//! and otherwise the condition that the fewest records meet.
+//! The blocks are searched in the order of the first place that each could have on the page. The filter gives a set of
+//! positions, and the column of the order is read from the cursor on, until nothing more can get on the page. So the
+//! newest records cost one block, and any other order about one chunk of each.
 
 use std::cmp::Ordering;
 
-use coordinator_core::filter::{Cell, Key, Predicate, Test};
-use rusqlite::{Connection, OptionalExtension, Result, params_from_iter};
+use coordinator_core::filter::{Key, Predicate, Test};
+use rusqlite::{Connection, Result};
 
-use super::table::{self, Stored};
-
-/// So many records are tried in the order of the list, and as many more as the page is long, four times.
-const TRIED: usize = if cfg!(test) { 2 } else { 1_500 };
-/// Ranges are counted up to this length.
-const COUNTED_MAX: i64 = if cfg!(test) { 40 } else { 50_000 };
+use super::block::{Block, Member, Set};
+use super::column::Column;
+use super::matcher::Matcher;
+use super::table;
+use super::value::{NAN, damaged, decode, encode};
 
 /// The position of a record in a list. It is the same on every coordinator.
 #[derive(Clone, Debug)]
@@ -48,7 +47,12 @@ pub(super) struct Selection<'a> {
     pub(super) descending: bool,
 }
 
-impl Selection<'_> {
+impl<'a> Selection<'a> {
+    /// The records that pass one test, the oldest first.
+    pub(super) fn of(kind: &'a str, test: &'a Test) -> Self {
+        Self { kind, tests: vec![test], order: None, descending: false }
+    }
+
     /// The first `limit` records behind `after`.
     pub(super) fn run(
         &self,
@@ -56,279 +60,211 @@ impl Selection<'_> {
         after: Option<&Place>,
         limit: usize,
     ) -> Result<Vec<Place>> {
-        let number = |name: &str| table::field(db, self.kind, name);
-        let Some(kind_field) = number("kind")? else { return Ok(Vec::new()) };
-        let mut part = Part { db, of: self, steps: Vec::new(), order: None, after, limit };
-        for test in &self.tests {
-            let field = if test.field == "created" { Some(CREATED) } else { number(&test.field)? };
-            match field {
-                Some(field) => part.steps.push(Step::new(field, &test.predicate, test.is_negated)),
-                None if test.is_negated => {}
+        let blocks = Block::all(db, self.kind)?;
+        if blocks.is_empty() || limit == 0 {
+            return Ok(Vec::new());
+        }
+        let mut matchers = Vec::new();
+        // The slow tests come last, when no record of a block may be left.
+        let mut tests = self.tests.clone();
+        tests.sort_by_key(|test| matches!(test.predicate, Predicate::Contains(_)));
+        for Test { field, predicate, is_negated } in tests {
+            match table::field(db, self.kind, field)? {
+                Some(field) => matchers.push(Matcher::new(field, predicate, *is_negated)),
+                None if *is_negated => {}
                 None => return Ok(Vec::new()),
             }
         }
+        let order = self.order.map(|name| table::field(db, self.kind, name)).transpose()?.flatten();
+        let key = after.and_then(|after| after.value.as_ref()).map(encode).unwrap_or_default();
+        let mut search = Search { db, of: self, matchers, after, key, limit, best: Vec::new() };
         let mut found = Vec::new();
-        let order = self.order.map(number).transpose()?.flatten();
         if after.is_none_or(|after| after.value.is_some()) {
             if let Some(field) = order {
-                part.order = order;
-                found = part.run(Step::new(field, &Predicate::Sortable, false))?;
+                search.by_value(&blocks, field)?;
+                found = search.take()?;
             }
-            part.after = None;
+            search.after = None;
         }
-        let needs_one = |step: &Step<'_>| {
-            Some(step.field) == order && matches!(step.predicate, Predicate::Compares(..))
-        };
-        let is_in_all = order.map(|field| table::is_in_all(db, field, kind_field)).transpose()?;
-        if found.len() == limit || is_in_all == Some(true) || part.steps.iter().any(needs_one) {
-            return Ok(found);
+        if found.len() < limit {
+            // Then those without a value.
+            (search.limit, search.key) = (limit - found.len(), Vec::new());
+            let has_none = order.map(|field| Matcher::new(field, &Predicate::Sortable, true));
+            search.matchers.splice(0..0, has_none);
+            search.by_time(&blocks)?;
+            found.extend(search.take()?);
         }
-        // Then those without a value, by `created`. Equal values have this order in the index.
-        (part.order, part.limit) = (None, limit - found.len());
-        let all = Predicate::OneOf(vec![Cell { key: Key::parse(self.kind), text: None }]);
-        let equal = part.steps.iter().copied().find(Step::is_one_value);
-        part.steps.extend(order.map(|field| Step::new(field, &Predicate::Sortable, true)));
-        found.extend(part.run(equal.unwrap_or(Step::new(kind_field, &all, false)))?);
         Ok(found)
     }
-}
 
-/// Stands for the time that every cell has.
-const CREATED: i64 = -1;
-
-/// A test with the number of its field.
-#[derive(Clone, Copy)]
-struct Step<'a> {
-    field: i64,
-    predicate: &'a Predicate,
-    is_negated: bool,
-}
-
-impl<'a> Step<'a> {
-    fn new(field: i64, predicate: &'a Predicate, is_negated: bool) -> Self {
-        Self { field, predicate, is_negated }
+    fn compare<T: Ord>(&self, a: T, b: T) -> Ordering {
+        if self.descending { b.cmp(&a) } else { a.cmp(&b) }
     }
 
-    /// Whether the records that pass it are in ranges of the index.
-    fn has_range(&self) -> bool {
-        !self.is_negated && self.field != CREATED
+    /// The first and the last of two, in the order of the list.
+    fn ends<T>(&self, (least, greatest): (T, T)) -> (T, T) {
+        if self.descending { (greatest, least) } else { (least, greatest) }
     }
 
-    fn is_one_value(&self) -> bool {
-        self.has_range() && matches!(self.predicate, Predicate::OneOf(cells) if cells.len() == 1)
-    }
-
-    fn is(&self, other: &Self) -> bool {
-        (self.field, self.is_negated) == (other.field, other.is_negated)
-            && std::ptr::eq(self.predicate, other.predicate)
+    fn turn<T>(&self, mut ascending: Vec<T>) -> Vec<T> {
+        if self.descending {
+            ascending.reverse();
+        }
+        ascending
     }
 }
 
-/// The records of a list that have a value to sort by, or those that have none.
-struct Part<'a> {
+/// Among the records of a list that have a value to sort by, or among those that have none. The key of these is empty.
+struct Search<'a> {
     db: &'a Connection,
     of: &'a Selection<'a>,
-    steps: Vec<Step<'a>>,
-    order: Option<i64>,
+    matchers: Vec<Matcher<'a>>,
     after: Option<&'a Place>,
+    /// That of `after`.
+    key: Vec<u8>,
     limit: usize,
+    /// The page so far, with the keys.
+    best: Vec<(Vec<u8>, Member)>,
 }
 
-impl Part<'_> {
-    /// `walk`: a range that has all records of this part, in their order.
-    fn run(&self, walk: Step<'_>) -> Result<Vec<Place>> {
-        let tried = TRIED + 4 * self.limit;
-        let mut sql = Sql::default();
-        let range = self.range(&mut sql, walk, "a");
-        let text = format!(
-            "SELECT a.value, a.created FROM cells a INDEXED BY ordered WHERE {range} ORDER BY {} LIMIT 1 OFFSET {tried}",
-            self.sorted(&["a.value", "a.created"])
-        );
-        let end = (self.db.prepare(&text)?)
-            .query_row(params_from_iter(&sql.0), |found| Ok((table::key(found, 0)?, found.get(1)?)))
-            .optional()?;
-        let is_cut = end.is_some();
-        let mut found = self.read(walk, end)?;
-        if found.len() == self.limit || !is_cut {
-            return Ok(found);
-        }
-        // If the list goes on as it has begun, so many more would have to be tried.
-        let limit = self.limit - found.len();
-        let expected = (tried * limit).checked_div(found.len()).map_or(i64::MAX, |it| it as i64);
-        let mut best = (COUNTED_MAX.min(expected), walk);
-        for step in self.steps.iter().copied().filter(Step::has_range).chain([walk]) {
-            let count = match step.predicate {
-                // To count them takes as long as to find them.
-                Predicate::Contains(_) => COUNTED_MAX - 1,
-                _ => self.count(step, best.0)?,
-            };
-            if count < best.0 {
-                best = (count, step);
-            }
-        }
-        let rest =
-            Part { after: found.last().or(self.after), limit, steps: self.steps.clone(), ..*self };
-        let rest = rest.read(best.1, None)?;
-        found.extend(rest);
-        Ok(found)
-    }
-
-    fn count(&self, step: Step<'_>, most: i64) -> Result<i64> {
-        let mut sql = Sql::default();
-        let test = sql.test(step, "a");
-        let text = format!(
-            "SELECT count(*) FROM (SELECT 1 FROM cells a INDEXED BY ordered WHERE {test} LIMIT {most})"
-        );
-        self.db.prepare(&text)?.query_row(params_from_iter(&sql.0), |found| found.get(0))
-    }
-
-    /// The columns by which records are sorted, before their ids. `ordered`: the cell with the value.
-    fn columns(&self, ordered: &str) -> String {
-        match self.order {
-            Some(_) => format!("{ordered}.value, a.created"),
-            None => "a.created".to_owned(),
-        }
-    }
-
-    fn sorted(&self, columns: &[&str]) -> String {
-        let direction = if self.of.descending { " DESC" } else { "" };
-        let columns = columns.iter().flat_map(|columns| columns.split(", "));
-        columns.map(|column| format!("{column}{direction}")).collect::<Vec<_>>().join(", ")
-    }
-
-    /// What the cell `a` must be like by itself, and the position behind the cursor, apart from ids.
-    fn range(&self, sql: &mut Sql, first: Step<'_>, ordered: &str) -> String {
-        let mut terms = Vec::new();
-        // SQLite begins at the first bound that it finds, and the cursor is the closest one.
-        if let Some(after) = self.after {
-            let place = sql.place(after.value.as_ref(), after.created);
-            let behind = if self.of.descending { "<=" } else { ">=" };
-            terms.push(format!("({}) {behind} ({place})", self.columns(ordered)));
-        }
-        terms.push(sql.test(first, "a"));
-        for step in self.steps.iter().filter(|step| !step.is(&first)) {
-            if step.field == CREATED || step.field == first.field {
-                let not = if step.is_negated { "NOT " } else { "" };
-                terms.push(format!("{not}({})", sql.predicate(*step, "a")));
-            }
-        }
-        terms.join(" AND ")
-    }
-
-    /// The records in the range `first` that pass all tests, up to the position `end`.
-    fn read(&self, first: Step<'_>, end: Option<(Key, i64)>) -> Result<Vec<Place>> {
-        let mut sql = Sql::default();
-        let (mut joins, mut terms, mut ordered) = (String::new(), Vec::new(), "a");
-        let others = self.steps.iter().filter(|it| ![CREATED, first.field].contains(&it.field));
-        for (number, step) in others.enumerate() {
-            let cell = format!("c{number}");
-            let test = format!("{cell}.row = a.row AND {}", sql.probe(*step, &cell));
-            match step.is_negated {
-                true => terms.push(format!("NOT EXISTS (SELECT 1 FROM cells {cell} WHERE {test})")),
-                false => joins += &format!(" CROSS JOIN cells {cell} ON {test}"),
-            }
-        }
-        if let Some(field) = self.order {
-            if field != first.field {
-                ordered = "o";
-                joins += &format!(" CROSS JOIN cells o ON o.row = a.row AND o.field = {field}");
-            }
-            terms.push(format!("+{ordered}.value < x''"));
-        }
-        let columns = self.columns(ordered);
-        let (before, behind) = if self.of.descending { (">", "<") } else { ("<", ">") };
-        if let Some((value, created)) = &end {
-            let place = sql.place(self.order.and(Some(value)), *created);
-            terms.push(format!("({columns}) {before}= ({place})"));
-        }
-        terms.push(self.range(&mut sql, first, ordered));
-        if let Some(after) = self.after {
-            let place = sql.place(after.value.as_ref(), after.created);
-            let [id, own, kind] =
-                [&after.id, self.of.kind, &after.kind].map(|it| sql.bind(Key::Text(it.to_owned())));
-            terms.push(format!("({columns}, r.id, {own}) {behind} ({place}, {id}, {kind})"));
-        }
-        let text = format!(
-            "SELECT {ordered}.value, a.created, r.id FROM cells a INDEXED BY ordered{joins} \
-             CROSS JOIN records r ON r.row = a.row WHERE {} ORDER BY {} LIMIT {}",
-            terms.join(" AND "),
-            self.sorted(&[&columns, "r.id"]),
-            self.limit
-        );
-        let mut statement = self.db.prepare(&text)?;
-        let places = statement.query_map(params_from_iter(&sql.0), |found| {
-            let value = self.order.map(|_| table::key(found, 0)).transpose()?;
-            let kind = self.of.kind.to_owned();
-            Ok(Place { value, created: found.get(1)?, id: found.get(2)?, kind })
-        })?;
-        places.collect()
-    }
-}
-
-/// The parameters of a statement. No text of a user gets into the statement itself.
-#[derive(Default)]
-struct Sql(Vec<Stored>);
-
-impl Sql {
-    fn bind(&mut self, value: Key) -> String {
-        self.0.push(Stored(value));
-        format!("?{}", self.0.len())
-    }
-
-    fn list(&mut self, values: impl Iterator<Item = Key>) -> String {
-        values.map(|value| self.bind(value)).collect::<Vec<_>>().join(", ")
-    }
-
-    fn place(&mut self, value: Option<&Key>, created: i64) -> String {
-        self.list(value.cloned().into_iter().chain([Key::Integer(created)]))
-    }
-
-    fn test(&mut self, step: Step<'_>, cell: &str) -> String {
-        format!("{cell}.field = {} AND {}", step.field, self.predicate(step, cell))
-    }
-
-    /// The same for a cell that is found by its row. `+` keeps SQLite from using the index instead.
-    fn probe(&mut self, step: Step<'_>, cell: &str) -> String {
-        format!("{cell}.field = {} AND +({})", step.field, self.predicate(step, cell))
-    }
-
-    fn predicate(&mut self, step: Step<'_>, cell: &str) -> String {
-        let (value, text) = match step.field {
-            CREATED => (format!("{cell}.created"), "NULL".to_owned()),
-            _ => (format!("{cell}.value"), format!("{cell}.text")),
+impl Search<'_> {
+    fn take(&mut self) -> Result<Vec<Place>> {
+        let kind = self.of.kind;
+        let place = |(key, Member { created, id, .. }): (Vec<u8>, Member)| {
+            let value = (!key.is_empty()).then(|| decode(&key)).transpose()?;
+            Ok(Place { value, created, id, kind: kind.to_owned() })
         };
-        match step.predicate {
-            Predicate::Present => "1".to_owned(),
-            Predicate::Sortable => format!("+{value} < x''"),
-            Predicate::OneOf(cells) => {
-                let keys = self.list(cells.iter().map(|cell| cell.key.clone()));
-                let texts =
-                    self.list(cells.iter().filter_map(|cell| cell.text.clone().map(Key::Text)));
-                let plain = cells.iter().filter(|cell| cell.text.is_none());
-                let plain = self.list(plain.map(|cell| cell.key.clone()));
-                let is = if cells.len() == 1 { "=" } else { "IN" };
-                format!(
-                    "{value} {is} ({keys}) AND ({text} IS NULL OR {text} IN ({texts}) OR +{value} IN ({plain}))"
-                )
+        self.best.drain(..).map(place).collect()
+    }
+
+    fn by_time(&mut self, blocks: &[Block]) -> Result<()> {
+        let (of, mut blocks) = (self.of, Vec::from_iter(blocks));
+        blocks.sort_by(|a, b| of.compare(of.ends(a.times).0, of.ends(b.times).0));
+        for block in blocks {
+            if self.is_late(block, &[]) {
+                break;
             }
-            Predicate::Among(numbers) => {
-                let numbers: Vec<String> = numbers.iter().map(i64::to_string).collect();
-                format!("{value} IN ({})", numbers.join(", "))
-            }
-            Predicate::Compares(operator, key) => {
-                let same_type = match (key, operator.starts_with('<')) {
-                    (Key::Text(_), true) => ">= ''",
-                    (Key::Text(_), false) => "< x''",
-                    (_, true) => ">= -9e999",
-                    (_, false) => "<= 9e999",
-                };
-                format!("{value} {operator} {} AND +{value} {same_type}", self.bind(key.clone()))
-            }
-            Predicate::Between(first, last) => format!("{value} BETWEEN {first} AND {last}"),
-            Predicate::Contains(part) => {
-                let (whole, part) = (format!("ifnull({text}, {value})"), Key::Text(part.clone()));
-                format!("instr({whole}, {}) > 0 AND typeof({whole}) = 'text'", self.bind(part))
+            if !self.is_early(block, &[]) {
+                let positions = self.passing(block)?.positions();
+                self.offer(block, &[], positions)?;
             }
         }
+        Ok(())
+    }
+
+    fn by_value(&mut self, blocks: &[Block], field: i64) -> Result<()> {
+        let of = self.of;
+        // No key before this one can be on the page.
+        let limits =
+            self.matchers.iter().filter(|it| it.field == field).filter_map(Matcher::limits);
+        let starts = limits.chain([(&[][..], &[NAN][..])]).map(|limits| of.ends(limits).0);
+        let starts = starts.chain(self.after.map(|_| &self.key[..]));
+        let start = starts.max_by(|a, b| of.compare(a, b)).unwrap_or_default().to_vec();
+
+        let mut columns = Vec::new();
+        for block in blocks {
+            let Some(column) = Column::read(self.db, field, block.number)? else { continue };
+            let bounds = column.bounds()?;
+            let (least, greatest) = bounds.first().zip(bounds.last()).ok_or_else(damaged)?;
+            let (first, last) = of.ends((least.0, greatest.1));
+            if of.compare(last, &start[..]).is_ge() {
+                let first = std::cmp::max_by(first, &start[..], |a, b| of.compare(a, b)).to_vec();
+                columns.push(((first, of.ends(block.times).0), block, column));
+            }
+        }
+        columns.sort_by(|a, b| of.compare(&a.0, &b.0));
+        for ((first, _), block, column) in columns {
+            if self.is_late(block, &first) {
+                break;
+            }
+            self.walk(block, &column, &start)?;
+        }
+        Ok(())
+    }
+
+    /// Offers the records of a block in the order of a column, from a key on.
+    fn walk(&mut self, block: &Block, column: &Column<'_>, start: &[u8]) -> Result<()> {
+        let (of, passing) = (self.of, self.passing(block)?);
+        let mut left = passing.len();
+        for (number, bounds) in of.turn(Vec::from_iter(column.bounds()?.into_iter().enumerate())) {
+            let (first, last) = of.ends(bounds);
+            if left == 0 || self.is_late(block, first) {
+                break;
+            }
+            if of.compare(last, start).is_lt() {
+                continue;
+            }
+            let chunk = column.chunk(number)?;
+            if !chunk.positions.iter().any(|at| passing.has(*at)) {
+                continue;
+            }
+            for same in of.turn(chunk.values()?).chunk_by(|a, b| a.0.key == b.0.key) {
+                let key = same[0].0.key;
+                if key == [NAN] || of.compare(key, start).is_lt() || self.is_early(block, key) {
+                    continue;
+                }
+                if self.is_late(block, key) {
+                    return Ok(());
+                }
+                let all = same.iter().flat_map(|(_, part)| &chunk.positions[part.clone()]);
+                let mut positions: Vec<u16> = all.copied().filter(|at| passing.has(*at)).collect();
+                positions.sort();
+                left = left.saturating_sub(positions.len());
+                self.offer(block, key, positions)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn passing(&self, block: &Block) -> Result<Set> {
+        let mut set = block.present();
+        for matcher in &self.matchers {
+            if set.len() > 0 {
+                matcher.narrow(self.db, block, &mut set)?;
+            }
+        }
+        Ok(set)
+    }
+
+    /// Whether all records of a block with this key come before the cursor.
+    fn is_early(&self, block: &Block, key: &[u8]) -> bool {
+        let last = (key, self.of.ends(block.times).1);
+        self.after
+            .is_some_and(|after| self.of.compare(last, (&self.key[..], after.created)).is_lt())
+    }
+
+    /// Whether the page is full of records that come before all of a block with this key or a later one.
+    fn is_late(&self, block: &Block, key: &[u8]) -> bool {
+        let first = (key, self.of.ends(block.times).0);
+        let last = self.best.get(self.limit - 1);
+        last.is_some_and(|(key, last)| self.of.compare(first, (&key[..], last.created)).is_gt())
+    }
+
+    /// Puts records of one key on the page, as far as they belong there. Their positions ascend.
+    fn offer(&mut self, block: &Block, key: &[u8], positions: Vec<u16>) -> Result<()> {
+        let (of, positions, mut from) = (self.of, self.of.turn(positions), 0);
+        if let Some(after) = self.after.filter(|_| key == self.key)
+            && of.compare(of.ends(block.times).0, after.created).is_le()
+        {
+            let (cursor, mut end) = ((after.created, &after.id, &*after.kind), positions.len());
+            while from < end {
+                let middle = from.midpoint(end);
+                let Member { created, id, .. } = block.member(self.db, positions[middle])?;
+                match of.compare((created, &id, of.kind), cursor) {
+                    Ordering::Greater => end = middle,
+                    _ => from = middle + 1,
+                }
+            }
+        }
+        for position in &positions[from..] {
+            let found = (key.to_vec(), block.member(self.db, *position)?);
+            let at = self.best.partition_point(|other| of.compare(other, &found).is_lt());
+            if at == self.limit {
+                break;
+            }
+            self.best.insert(at, found);
+            self.best.truncate(self.limit);
+        }
+        Ok(())
     }
 }

@@ -1,23 +1,34 @@
 //! One SQLite database of records and their cells. The live records and the archived ones each have one.
 
-use std::collections::hash_map::{Entry, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use coordinator_core::filter::{Cell, Key, cells};
 use coordinator_core::{RecordKey, Versioned, kinds};
-use rusqlite::types::{Assign, ToSql, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Result, params};
 use tracing::warn;
 
-/// A field belongs to one kind, so a list never looks at the records of other kinds. Every cell repeats `created`, which
-/// decides between equal values, so that `ordered` has the order of every list.
+use super::block::{self, Block, Member, RECORDS_MAX};
+use super::column::{Column, Placed};
+use super::value::{Put, Reader, damaged, decode};
+
+/// A field belongs to one kind, so a list never looks at the records of other kinds. A place is the number of a block
+/// plus a position in it.
 const SCHEMA: &str = "
-    PRAGMA temp_store = MEMORY;
     CREATE TABLE IF NOT EXISTS records (row INTEGER PRIMARY KEY, kind TEXT, id TEXT, version INTEGER, UNIQUE (kind, id));
-    CREATE TABLE IF NOT EXISTS fields (field INTEGER PRIMARY KEY, kind TEXT, name TEXT, sortable INTEGER, UNIQUE (kind, name));
-    CREATE TABLE IF NOT EXISTS cells (
-        row INTEGER, field INTEGER, value, created INTEGER, text TEXT, PRIMARY KEY (row, field)
-    ) WITHOUT ROWID;
-    CREATE INDEX IF NOT EXISTS ordered ON cells (field, value, created, text);";
+    CREATE TABLE IF NOT EXISTS fields (field INTEGER PRIMARY KEY, kind TEXT, name TEXT, UNIQUE (kind, name));
+    CREATE TABLE IF NOT EXISTS blocks (
+        block INTEGER PRIMARY KEY, kind TEXT, size INTEGER, oldest INTEGER, newest INTEGER, first_chunk INTEGER,
+        end_chunk INTEGER, deleted BLOB
+    );
+    CREATE INDEX IF NOT EXISTS blocks_of_kind ON blocks (kind);
+    CREATE TABLE IF NOT EXISTS places (place INTEGER PRIMARY KEY, row INTEGER UNIQUE, created INTEGER, id TEXT);
+    CREATE TABLE IF NOT EXISTS columns (
+        field INTEGER, block INTEGER, cells INTEGER, first_chunk INTEGER, bounds BLOB, UNIQUE (field, block)
+    );
+    CREATE INDEX IF NOT EXISTS columns_of_block ON columns (block, field);
+    CREATE TABLE IF NOT EXISTS chunks (chunk INTEGER PRIMARY KEY, bytes BLOB);";
+/// More than there are.
+pub(super) const STATEMENTS_MAX: usize = 64;
 
 /// Creates the tables that are missing.
 pub(super) fn create(db: &Connection) -> Result<()> {
@@ -29,6 +40,12 @@ pub(super) fn find(db: &Connection, kind: &str, id: &str) -> Result<Option<(i64,
     db.prepare_cached("SELECT row, version FROM records WHERE kind = ? AND id = ?")?
         .query_row([kind, id], |found| Ok((found.get(0)?, found.get::<_, i64>(1)?.cast_unsigned())))
         .optional()
+}
+
+/// `None`: the record has no cells, or was inserted in this transaction.
+fn place(db: &Connection, row: i64) -> Result<Option<i64>> {
+    let mut statement = db.prepare_cached("SELECT place FROM places WHERE row = ?")?;
+    statement.query_row([row], |found| found.get(0)).optional()
 }
 
 /// The number of a field, if a record of this kind has ever had it.
@@ -47,67 +64,61 @@ pub(super) fn fields(db: &Connection, kind: &str, prefix: &str) -> Result<Vec<St
 
 /// The names of all fields that a record of a kind has now.
 pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
-    let text = "SELECT name FROM fields f WHERE kind = ? \
-                AND EXISTS (SELECT 1 FROM cells c INDEXED BY ordered WHERE c.field = f.field)";
-    db.prepare_cached(text)?.query_map([kind], |found| found.get(0))?.collect()
-}
-
-/// The ids of the records of a kind that have a field.
-pub(super) fn ids_with(db: &Connection, kind: &str, name: &str) -> Result<Vec<String>> {
-    let text = "SELECT r.id FROM cells c INDEXED BY ordered CROSS JOIN records r ON r.row = c.row WHERE c.field = ?";
-    db.prepare_cached(text)?.query_map([field(db, kind, name)?], |found| found.get(0))?.collect()
-}
-
-/// A key as a parameter of a statement.
-pub(super) struct Stored(pub(super) Key);
-
-impl ToSql for Stored {
-    fn to_sql(&self, to: Assign<'_>) -> Result<()> {
-        match &self.0 {
-            Key::Integer(value) => value.to_sql(to),
-            Key::Real(value) => value.to_sql(to),
-            Key::Text(text) => text.to_sql(to),
-            Key::NaN => ValueRef::Blob(&[]).to_sql(to),
+    let blocks: HashMap<_, _> =
+        Block::all(db, kind)?.into_iter().map(|it| (it.number, it)).collect();
+    let is_used = |field: i64| -> Result<bool> {
+        let mut statement = db.prepare_cached("SELECT block FROM columns WHERE field = ?")?;
+        for number in statement.query_map([field], |found| found.get::<_, i64>(0))? {
+            let block = blocks.get(&number?).ok_or_else(damaged)?;
+            let column = Column::read(db, field, block.number)?.ok_or_else(damaged)?;
+            if column.cells > block.deleted.len() {
+                return Ok(true);
+            }
+            let (present, chunks) = (block.present(), column.chunks()?);
+            if chunks.iter().flat_map(|chunk| &chunk.positions).any(|at| present.has(*at)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    let mut statement =
+        db.prepare_cached("SELECT field, name FROM fields WHERE kind = ? AND name != 'created'")?;
+    let (mut rows, mut names) = (statement.query([kind])?, Vec::new());
+    while let Some(found) = rows.next()? {
+        if is_used(found.get(0)?)? {
+            names.push(found.get(1)?);
         }
     }
+    Ok(names)
 }
 
-/// The key in a column of a result.
-pub(super) fn key(found: &rusqlite::Row<'_>, column: usize) -> Result<Key> {
-    Ok(match found.get_ref(column)? {
-        ValueRef::Integer(value) => Key::Integer(value),
-        ValueRef::Real(value) => Key::Real(value),
-        text @ ValueRef::Text(_) => Key::Text(text.as_str()?.to_owned()),
-        ValueRef::Blob(_) | ValueRef::Null => Key::NaN,
-    })
-}
-
-/// One cell of a record.
-pub(super) fn cell(db: &Connection, row: i64, kind: &str, name: &str) -> Result<Option<Cell>> {
-    let text = "SELECT c.value, c.text FROM fields f CROSS JOIN cells c ON c.row = ? AND c.field = f.field \
-                WHERE f.kind = ? AND f.name = ?";
-    db.prepare_cached(text)?
-        .query_row(params![row, kind, name], |found| {
-            Ok(Cell { key: key(found, 0)?, text: found.get(1)? })
-        })
-        .optional()
-}
-
-/// Visits all cells of a record. `visit` gets the name of each, and can read it.
-pub(super) fn each_cell(
+/// How many records of a kind have each state, apart from those with the ids `hidden`.
+pub(super) fn states<'a>(
     db: &Connection,
-    row: i64,
-    mut visit: impl FnMut(&str, &dyn Fn() -> Result<Cell>) -> Result<()>,
-) -> Result<()> {
-    let text = "SELECT f.name, c.value, c.text FROM cells c CROSS JOIN fields f ON f.field = c.field WHERE c.row = ?";
-    let mut statement = db.prepare_cached(text)?;
-    let mut rows = statement.query([row])?;
-    while let Some(found) = rows.next()? {
-        visit(found.get_ref(0)?.as_str()?, &|| {
-            Ok(Cell { key: key(found, 1)?, text: found.get(2)? })
-        })?;
+    kind: &str,
+    hidden: impl Iterator<Item = &'a str>,
+) -> Result<BTreeMap<String, u64>> {
+    let (mut counts, mut blocks) = (BTreeMap::new(), Block::all(db, kind)?);
+    let Some(state) = field(db, kind, "state")? else { return Ok(counts) };
+    for id in hidden {
+        let place = find(db, kind, id)?.map(|(row, _)| place(db, row)).transpose()?.flatten();
+        place.map(|place| Block::delete(&mut blocks, place)).transpose()?;
     }
-    Ok(())
+    for block in blocks {
+        let (column, present) = (Column::read(db, state, block.number)?, block.present());
+        for chunk in column.ok_or_else(damaged)?.chunks()? {
+            for (value, part) in chunk.values()? {
+                let count = match block.deleted.is_empty() {
+                    true => part.len(),
+                    false => chunk.positions[part].iter().filter(|at| present.has(**at)).count(),
+                };
+                if count > 0 {
+                    *counts.entry(decode(value.key)?.written()).or_default() += count as u64;
+                }
+            }
+        }
+    }
+    Ok(counts)
 }
 
 /// The keys of all records.
@@ -117,91 +128,133 @@ pub(super) fn keys(db: &Connection) -> Result<Vec<RecordKey>> {
         .collect()
 }
 
-/// Whether every record of a kind has a value in this field that is not NaN.
-pub(super) fn is_in_all(db: &Connection, field: i64, kind_field: i64) -> Result<bool> {
-    db.prepare_cached("SELECT min(sortable) = max(sortable) FROM fields WHERE field IN (?, ?)")?
-        .query_row([field, kind_field], |found| found.get(0))
+/// When a record was created, and its cells; of two for one field, the first counts. One in an earlier format is upgraded
+/// first. Only the kinds in `KINDS` have cells.
+pub(super) fn cells_of(
+    key: &RecordKey,
+    record: &mut Versioned,
+) -> Option<(i64, Vec<(String, Cell)>)> {
+    let kind = kinds::named(&key.kind)?;
+    let mut listed = kind.listed(&record.json);
+    // One that cannot be upgraded is kept as it is, and whoever reads it gets the error.
+    if !listed.as_ref().is_ok_and(|(envelope, _)| envelope.format == kind.format())
+        && let Ok(Some(json)) = kind.upgrade(&record.json)
+    {
+        (listed, record.json) = (kind.listed(&json), json.into());
+    }
+    let (envelope, row) = listed
+        .inspect_err(|error| warn!(%key, %error, "a record cannot be read, so no list has it"))
+        .ok()?;
+    Some((row.created_ms.cast_signed(), cells(&key.kind, &key.id, &envelope, row)))
+}
+
+/// The same in one buffer, with the names of their fields.
+pub(super) struct Listing {
+    created: i64,
+    cells: Vec<u8>,
+}
+
+impl Listing {
+    pub(super) fn of(key: &RecordKey, record: &mut Versioned) -> Option<Self> {
+        let ((created, all), mut cells) = (cells_of(key, record)?, Vec::with_capacity(1_024));
+        let time = ("created".to_owned(), Cell { key: Key::Integer(created), text: None });
+        for (name, cell) in [&time].into_iter().chain(&all) {
+            cells.put_bytes(name.as_bytes());
+            cells.put_cell(cell);
+        }
+        Some(Self { created, cells })
+    }
+}
+
+/// What a transaction has done to the records of one kind.
+#[derive(Default)]
+struct Changes {
+    /// By their rows, with their ids.
+    new: BTreeMap<i64, (String, Listing)>,
+    deleted: Vec<i64>,
 }
 
 /// Changes records within one transaction. [`Writer::finish`] must come before the commit.
 pub(super) struct Writer<'a> {
     db: &'a Connection,
-    /// By kind and name: the number of a field, and how many sortable cells were added to it.
-    fields: HashMap<&'static str, HashMap<String, (i64, i64)>>,
+    kinds: BTreeMap<String, Changes>,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(db: &'a Connection) -> Self {
-        Self { db, fields: HashMap::new() }
+        Self { db, kinds: BTreeMap::new() }
     }
 
-    pub(super) fn remove(&self, row: i64) -> Result<()> {
-        for text in [
-            "UPDATE fields SET sortable = sortable - 1 WHERE field IN (SELECT field FROM cells WHERE row = ? AND +value < x'')",
-            "DELETE FROM cells WHERE row = ?",
-            "DELETE FROM records WHERE row = ?",
-        ] {
-            self.db.prepare_cached(text)?.execute([row])?;
-        }
-        Ok(())
+    pub(super) fn remove(&mut self, kind: &str, row: i64) -> Result<()> {
+        let changes = self.kinds.entry(kind.to_owned()).or_default();
+        changes.new.remove(&row);
+        changes.deleted.extend(place(self.db, row)?);
+        self.db.prepare_cached("DELETE FROM places WHERE row = ?")?.execute([row])?;
+        self.db.prepare_cached("DELETE FROM records WHERE row = ?")?.execute([row]).map(drop)
     }
 
-    /// Adds a record that is not there, and returns its row. One in an earlier format is upgraded first. Only the kinds in
-    /// `KINDS` have cells.
-    pub(super) fn insert(&mut self, key: &RecordKey, record: &mut Versioned) -> Result<i64> {
+    /// Adds a record that is not there, and returns its row.
+    pub(super) fn insert(
+        &mut self,
+        RecordKey { kind, id }: RecordKey,
+        version: u64,
+        listing: Option<Listing>,
+    ) -> Result<i64> {
         let row = self
             .db
             .prepare_cached("INSERT INTO records (kind, id, version) VALUES (?, ?, ?)")?
-            .insert(params![key.kind, key.id, record.version.cast_signed()])?;
-        let Some(kind) = kinds::named(&key.kind) else { return Ok(row) };
-        let mut listed = kind.listed(&record.json);
-        // One that cannot be upgraded is kept as it is, and whoever reads it gets the error.
-        if !listed.as_ref().is_ok_and(|(envelope, _)| envelope.format == kind.format())
-            && let Ok(Some(json)) = kind.upgrade(&record.json)
-        {
-            (listed, record.json) = (kind.listed(&json), json.into());
-        }
-        let listed = listed
-            .inspect_err(|error| warn!(%key, %error, "a record cannot be read, so no list has it"));
-        let Ok((envelope, columns)) = listed else { return Ok(row) };
-        let mut insert =
-            self.db.prepare_cached("INSERT OR IGNORE INTO cells VALUES (?, ?, ?, ?, ?)")?;
-        insert.raw_bind_parameter(1, row)?;
-        insert.raw_bind_parameter(4, columns.created_ms.cast_signed())?;
-        let fields = self.fields.entry(kind.name()).or_default();
-        for (name, cell) in cells(&key.kind, &key.id, &envelope, columns) {
-            let (number, added) = match fields.entry(name) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => {
-                    let number = add_field(self.db, &key.kind, new.key())?;
-                    new.insert((number, 0))
-                }
-            };
-            insert.raw_bind_parameter(2, *number)?;
-            let is_sortable = cell.key != Key::NaN;
-            insert.raw_bind_parameter(3, Stored(cell.key))?;
-            insert.raw_bind_parameter(5, &cell.text)?;
-            *added += i64::from(insert.raw_execute()? > 0 && is_sortable);
+            .insert(params![kind, id, version.cast_signed()])?;
+        if let Some(listing) = listing {
+            self.kinds.entry(kind).or_default().new.insert(row, (id, listing));
         }
         Ok(row)
     }
 
     pub(super) fn finish(self) -> Result<()> {
-        let mut update = self
-            .db
-            .prepare_cached("UPDATE fields SET sortable = sortable + ?2 WHERE field = ?1")?;
-        self.fields
-            .values()
-            .flat_map(HashMap::values)
-            .try_for_each(|field| update.execute(*field).map(drop))
+        let db = self.db;
+        for (kind, Changes { new, deleted }) in self.kinds {
+            let mut blocks = Block::all(db, &kind)?;
+            let changed = deleted.into_iter().map(|place| Block::delete(&mut blocks, place));
+            let changed: BTreeSet<usize> = changed.collect::<Result<_>>()?;
+            changed.into_iter().try_for_each(|at| blocks[at].save_deleted(db))?;
+            let member =
+                |(row, (id, Listing { created, cells }))| (Member { created, id, row }, cells);
+            let mut new: Vec<_> = new.into_iter().map(member).collect();
+            new.sort_unstable();
+            let mut new = new.into_iter();
+            loop {
+                let (members, cells): (Vec<_>, Vec<_>) = new.by_ref().take(RECORDS_MAX).unzip();
+                let former = block::absorbed(&mut blocks, members.len());
+                if members.is_empty() && former.is_empty() {
+                    break;
+                }
+                block::write(db, &kind, members, by_field(db, &kind, &cells)?, &former)?;
+            }
+        }
+        Ok(())
     }
 }
 
-fn add_field(db: &Connection, kind: &str, name: &str) -> Result<i64> {
-    match field(db, kind, name)? {
-        Some(number) => Ok(number),
-        None => {
-            db.prepare_cached("INSERT INTO fields VALUES (NULL, ?, ?, 0)")?.insert([kind, name])
-        }
+/// The cells of [`Listing`]s by the numbers of their fields.
+fn by_field<'a>(
+    db: &Connection,
+    kind: &str,
+    listings: &'a [Vec<u8>],
+) -> Result<BTreeMap<i64, Vec<Placed<'a>>>> {
+    let mut columns = HashMap::<&[u8], Vec<Placed<'a>>>::new();
+    for (cells, position) in listings.iter().zip(0..) {
+        Reader(cells).all(|reader| {
+            let (column, value) = (columns.entry(reader.bytes()?).or_default(), reader.value()?);
+            if column.last().is_none_or(|last| last.1 != position) {
+                column.push((value, position));
+            }
+            Some(())
+        })?;
     }
+    let number = |name: &str| match field(db, kind, name)? {
+        Some(number) => Ok(number),
+        None => db.prepare_cached("INSERT INTO fields VALUES (NULL, ?, ?)")?.insert([kind, name]),
+    };
+    let named = columns.into_iter().map(|(name, cells)| (String::from_utf8_lossy(name), cells));
+    named.map(|(name, cells)| Ok((number(&name)?, cells))).collect()
 }

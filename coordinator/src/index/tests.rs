@@ -210,6 +210,18 @@ fn pages_agree_with_a_plain_filter_and_sort_in_more_rounds() {
     check_pages(120);
 }
 
+fn check_counts(node: &mut Node, all: &BTreeMap<RecordKey, Plain>) {
+    let mut expected = BTreeMap::new();
+    for (key, plain) in all {
+        *expected.entry((key.kind.as_str(), plain["state"].clone())).or_default() += 1;
+    }
+    node.live.follow(&node.records, None).expect("follows");
+    let (records, live) = (&node.records, &node.live);
+    let counts = node.archived.read(0, |archived| Sources { records, live, archived }.counts());
+    let counts = counts.expect("reads").into_iter().map(|(kind, state, all)| ((kind, state), all));
+    assert_eq!(BTreeMap::from_iter(counts), expected);
+}
+
 fn check_pages(queries: u32) {
     let (mut dice, mut nodes, mut all) = (Dice(1), [Node::new(), Node::new()], BTreeMap::new());
     let mut listed = 0;
@@ -228,6 +240,7 @@ fn check_pages(queries: u32) {
             all.remove(&key);
             all.extend(plain.map(|plain| (key, plain)));
         }
+        nodes.iter_mut().for_each(|node| check_counts(node, &all));
         for _ in 0..queries {
             let mut query = Query {
                 kinds: dice
@@ -292,12 +305,57 @@ fn filled() -> (Node, Query) {
 }
 
 #[test]
-fn a_deleted_record_is_not_counted() {
-    let (mut node, _) = filled();
-    node.write(&RecordKey::new("command", "r3"), None, false);
-    let (records, live) = (&node.records, &node.live);
-    let counts = node.archived.read(0, |archived| Sources { records, live, archived }.counts());
-    assert_eq!(counts.expect("reads").iter().map(|(.., count)| count).sum::<u64>(), 19);
+fn a_large_batch_reads_back_and_its_deletion_leaves_nothing() {
+    let (mut node, mut dice) = (Node::new(), Dice(4));
+    // Some come twice, and the later one counts.
+    let keys = (0..90).map(|number| RecordKey::new("command", format!("r{}", number % 80)));
+    let batch = Vec::from_iter(keys.map(|key| (generate(&mut dice, &key), key)));
+    let record = |plain| Versioned { version: 1, json: document(plain).into() };
+    let entries = batch.iter().map(|(plain, key)| (key.clone(), Some(record(plain))));
+    node.archived.load(0, 1, entries).expect("loads");
+    let mut all =
+        BTreeMap::from_iter(batch.iter().map(|(plain, key)| (key.clone(), plain.clone())));
+    for (key, plain) in &all {
+        assert_eq!(node.archived.get(&key.kind, &key.id).expect("reads"), Some(record(plain)));
+    }
+
+    let has_tags = |node: &Node| {
+        let names = node.archived.read(0, |db| super::table::used_fields(db, "command"));
+        names.expect("reads").contains(&"tags.v".to_owned())
+    };
+    assert!(has_tags(&node));
+    let tagged = all.extract_if(.., |_, plain| plain.contains_key("tags.v"));
+    node.archived.load(1, 2, tagged.map(|(key, _)| (key, None))).expect("loads");
+    assert!(!has_tags(&node));
+    check_counts(&mut node, &all);
+
+    node.archived.load(2, 3, all.into_keys().map(|key| (key, None))).expect("loads");
+    for table in ["records", "documents", "dictionaries", "blocks", "places", "columns", "chunks"] {
+        let text = format!("SELECT count(*) FROM {table}");
+        let count = node.archived.read(0, |db| db.query_row(&text, [], |it| it.get::<_, i64>(0)));
+        assert_eq!(count.expect("reads"), 0, "{table}");
+    }
+}
+
+#[test]
+fn a_damaged_column_or_document_is_an_error_and_empties_the_index() {
+    for damage in [
+        "UPDATE chunks SET bytes = substr(bytes, 2)",
+        "DELETE FROM chunks",
+        "DELETE FROM places",
+        "UPDATE documents SET bytes = substr(bytes, 1, length(bytes) - 1)",
+        "UPDATE dictionaries SET bytes = zeroblob(length(bytes))",
+    ] {
+        let (node, query) = filled();
+        let file = rusqlite::Connection::open(node.folder.path().join("index.sqlite"));
+        file.expect("opens").execute(damage, []).expect(damage);
+        let query =
+            Checked::new(&Query { order: Some("name".into()), ..query }, "c").expect("right");
+        let (records, live) = (&node.records, &node.live);
+        let page =
+            node.archived.read(0, |archived| Sources { records, live, archived }.page(&query));
+        assert!(page.is_err() && node.archived.position() == 0, "{damage}");
+    }
 }
 
 #[test]
@@ -420,10 +478,24 @@ fn the_file_is_kept_unless_it_is_damaged_or_foreign() {
         .expect("written");
     assert_eq!(position("c"), 0);
 
+    // Of an earlier release, which had or had not finished creating it.
+    for layout in ["INSERT INTO progress VALUES ('5 c', 7)", ""] {
+        let folder = tempfile::tempdir().expect("a folder");
+        let tables =
+            "CREATE TABLE documents (row, json); CREATE TABLE progress (layout, position);";
+        let file = rusqlite::Connection::open(folder.path().join("index.sqlite"));
+        file.expect("opens").execute_batch(&format!("{tables} {layout}")).expect("written");
+        let record = Versioned { version: 1, json: b"{}".as_slice().into() };
+        let archived = Archived::open(folder.path(), "c").expect("opens");
+        archived
+            .load(0, 1, [(RecordKey::new("name", "a"), Some(record))])
+            .expect("it begins again");
+    }
+
     // Damage that is only found by a later read.
     let mut damaged = whole;
     let end = damaged.len();
-    damaged[3 * 4096..end].fill(0xff);
+    damaged[3 * 16_384..end].fill(0xff);
     std::fs::write(&path, damaged).expect("written");
     let archived = Archived::open(folder.path(), "c").expect("opens");
     assert!(archived.get("command", "r1").is_err(), "a record was taken for absent");

@@ -196,14 +196,10 @@ impl Shared {
     async fn weeks_of_sources(&self) -> Result<BTreeSet<u64>, AttemptError> {
         let records = (self.records)();
         let search = move || async move {
-            let mut needed = BTreeSet::new();
+            let (live, mut needed) = (records.live_only(), BTreeSet::new());
             for kind in KINDS {
-                let live = records.live(kind.name(), "").map(|(key, it)| (key.clone(), it.clone()));
-                let all: Vec<_> = match kind.hooks().keeps_sources {
-                    true => records.list(kind.name(), "").collect(),
-                    false => live.collect(),
-                };
-                for (key, found) in all {
+                let read = if kind.hooks().keeps_sources { &*records } else { &live };
+                for (key, found) in read.list(kind.name(), "") {
                     let (sources, version) = (kind.sources(&found.json), found.version);
                     let sources = sources.map_err(|source| RecordError { key, version, source })?;
                     needed.extend(sources.iter().map(|id| id.week));

@@ -115,11 +115,12 @@ pub trait Archive: fmt::Debug + Send + Sync {
     fn has(&self, number: u64) -> Result<(), String>;
     /// The version and the content of a record.
     fn get(&self, kind: &str, id: &str) -> Result<Option<super::Versioned>, String>;
-    /// The first records whose ids begin with `prefix`.
+    /// The first records whose ids begin with `prefix`, from the id `from` on.
     fn list(
         &self,
         kind: &str,
         prefix: &str,
+        from: &str,
         limit: usize,
     ) -> Result<Vec<(RecordKey, super::Versioned)>, String>;
     /// The first children of a record.

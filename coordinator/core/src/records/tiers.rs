@@ -21,6 +21,8 @@ use crate::transaction::{RecordKey, Write};
 
 /// Most archived records that the leader deletes in one go.
 pub(crate) const SOME: usize = 128;
+/// Archived records that a list reads in one go. Other reads wait meanwhile.
+const PORTION: usize = 128;
 
 impl Records {
     /// The same records with those of the archive.
@@ -109,12 +111,30 @@ impl Records {
         Ok(Some((version, document)))
     }
 
-    /// The records of `kind` whose id begins with `id_prefix`, in order of their ids. All are read at once.
-    pub fn list(&self, kind: &str, id_prefix: &str) -> std::vec::IntoIter<(RecordKey, Versioned)> {
-        let mut all = self.archived(kind, id_prefix, usize::MAX);
-        all.extend(self.live(kind, id_prefix).map(|(key, found)| (key.clone(), found.clone())));
-        all.sort_by(|(key, _), (other, _)| key.id.cmp(&other.id));
-        all.into_iter()
+    /// The records of `kind` whose id begins with `id_prefix`, in order of their ids. The archived ones are read as they
+    /// are needed, so [`Records::sound`] only tells afterwards whether they were all.
+    pub fn list<'a>(
+        &'a self,
+        kind: &str,
+        id_prefix: &str,
+    ) -> Box<dyn Iterator<Item = (RecordKey, Versioned)> + Send + 'a> {
+        let live = self.live(kind, id_prefix).map(|(key, found)| (key.clone(), found.clone()));
+        let mut live = Vec::from_iter(live).into_iter().peekable();
+        let (kind, id_prefix, mut from) =
+            (kind.to_owned(), id_prefix.to_owned(), Some(String::new()));
+        let portions = std::iter::from_fn(move || {
+            let first = from.take()?;
+            let read = self.ask(Some(&kind), |it| it.list(&kind, &id_prefix, &first, PORTION));
+            let found = self.note(read);
+            from = found.get(PORTION - 1).map(|(key, _)| format!("{}\0", key.id));
+            Some(found)
+        });
+        let mut archived =
+            portions.flatten().filter(|(key, it)| self.is_only_archived(key, it)).peekable();
+        Box::new(std::iter::from_fn(move || match (live.peek(), archived.peek()) {
+            (Some(one), Some(other)) if other.0.id < one.0.id => archived.next(),
+            _ => live.next().or_else(|| archived.next()),
+        }))
     }
 
     /// Those of them that are in Raft.
@@ -134,11 +154,13 @@ impl Records {
         id_prefix: &str,
         limit: usize,
     ) -> Vec<(RecordKey, Versioned)> {
-        let mut found = self.note(self.ask(Some(kind), |it| it.list(kind, id_prefix, limit)));
-        found.retain(|(key, it)| {
-            self.entry(kind, &key.id).is_none() && self.shows(kind, &key.id, it)
-        });
+        let mut found = self.note(self.ask(Some(kind), |it| it.list(kind, id_prefix, "", limit)));
+        found.retain(|(key, it)| self.is_only_archived(key, it));
         found
+    }
+
+    fn is_only_archived(&self, key: &RecordKey, found: &Versioned) -> bool {
+        self.entry(&key.kind, &key.id).is_none() && self.shows(&key.kind, &key.id, found)
     }
 
     /// Some children of a record that are only in the archive; at least one if there is any.

@@ -43,9 +43,12 @@ impl Archive for Index {
         &self,
         kind: &str,
         prefix: &str,
+        from: &str,
         limit: usize,
     ) -> Result<Vec<(RecordKey, Versioned)>, String> {
-        Ok(self.select(limit, |key, _| key.kind == kind && key.id.starts_with(prefix)))
+        Ok(self.select(limit, |key, _| {
+            key.kind == kind && key.id.starts_with(prefix) && *key.id >= *from
+        }))
     }
 
     fn children(&self, parent: &RecordKey, limit: usize) -> Result<Vec<RecordKey>, String> {
