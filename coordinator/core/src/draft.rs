@@ -24,6 +24,10 @@ impl Draft {
         !self.transaction.writes.is_empty()
     }
 
+    pub(crate) fn writes(&self) -> &[Write] {
+        &self.transaction.writes
+    }
+
     /// The size of what is to be committed.
     pub(crate) fn bytes(&self) -> usize {
         self.transaction.writes.iter().map(Write::bytes).sum()

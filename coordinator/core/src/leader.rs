@@ -79,6 +79,9 @@ use crate::names;
 use crate::records::{Records, Unavailable};
 use crate::transaction::RecordKey;
 
+/// With more workloads than this, it takes too long to look at all of them after each hello and each commit.
+const FEW_WORKLOADS: usize = 64;
+
 /// What the leader knows beyond the records. Never holds a secret.
 #[derive(Debug)]
 pub struct Leader {
@@ -224,6 +227,12 @@ impl Leader {
         self.misled.as_ref()
     }
 
+    /// Whether only the periodic ticks should look at all workloads. A long queue is also looked at whole in between, so that
+    /// backfilling keeps up.
+    pub fn is_large(&self) -> bool {
+        self.index.len() > FEW_WORKLOADS && self.index.queue().nth(schedule::FRONT).is_none()
+    }
+
     fn react(&mut self, records: &Records, input: Input) -> Decision {
         let mut draft = Draft::default();
         let mut reach = Reach::Cluster;
@@ -241,6 +250,11 @@ impl Leader {
                 return self.answer(draft, reply);
             }
             Input::WorkerHello { session, hello } => {
+                // All workers say hello to a new leader at once.
+                if self.is_large() {
+                    self.due.extend(hello.tasks.iter().map(|it| it.task.workload.clone()));
+                    (self.is_settled, reach) = (false, Reach::Slots);
+                }
                 self.hello(&mut draft, records, session, hello);
             }
             Input::WorkerMessage { session, message } => {
@@ -265,7 +279,10 @@ impl Leader {
                     return draft.finish();
                 }
             }
-            Input::WorkerDetached { session } => self.detached(&mut draft, session),
+            Input::WorkerDetached { session } => {
+                self.detached(&mut draft, session);
+                reach = if self.is_large() { Reach::Workload } else { reach };
+            }
             Input::Adopted { job, generation, facts } => {
                 self.adopted(&mut draft, records, &job, generation, facts);
             }

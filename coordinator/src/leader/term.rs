@@ -328,7 +328,11 @@ impl Term {
                 return self.reply(reply, workers);
             }
         };
-        if has_written { self.tick() } else { Ok(()) }
+        match has_written {
+            true if self.leader.is_large() => self.repeat(Input::Committed),
+            true => self.tick(),
+            false => Ok(()),
+        }
     }
 
     fn ask_ranks(
@@ -356,7 +360,10 @@ impl Term {
 
     /// Lets the leader act on the time, and repeats this while there is something to commit.
     pub(crate) fn tick(&mut self) -> Result<(), TermEnded> {
-        let mut input = Input::Tick;
+        self.repeat(Input::Tick)
+    }
+
+    fn repeat(&mut self, mut input: Input) -> Result<(), TermEnded> {
         for _ in 0..TICKS_AT_ONCE {
             if !self.decide(input, None)?.has_written {
                 break;

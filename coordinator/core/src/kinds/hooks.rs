@@ -29,7 +29,7 @@ pub struct Hooks {
     pub(crate) references: fn(&AnyRecord) -> Cow<'_, Value>,
     /// A request was admitted.
     pub(crate) applied: fn(&mut Draft, &Records, Applied<'_>) -> Checked,
-    /// A record with this name goes from one status to the next.
+    /// A record with this name goes from one status to the next. What this writes to others does not make their readers due.
     pub(crate) reconciled: fn(&mut Draft, &Records, &Name, [&Value; 2], Millis),
     /// A user wants to delete what has this name at once, and not when it is no longer used.
     pub(crate) check_unused: fn(&View<'_>, &str) -> Checked,

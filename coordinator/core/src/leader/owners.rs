@@ -34,6 +34,8 @@ pub(super) struct Owners {
     parents: BTreeMap<RecordKey, RecordKey>,
     /// Who has read a record since its last change. An empty id stands for all records of the kind.
     readers: BTreeMap<RecordKey, BTreeSet<RecordKey>>,
+    /// The writes of this decision that concern no reader. Otherwise a new endpoint would make all others of its model due.
+    pub(super) notes: Vec<RecordKey>,
     due: BTreeSet<RecordKey>,
     wakes: BTreeMap<RecordKey, Millis>,
     /// Those whose last plan did not count.
@@ -73,11 +75,16 @@ impl Owners {
 
     /// Notes whom the writes of a decision concern.
     pub(super) fn written(&mut self, writes: &[Write]) {
+        let mut notes = std::mem::take(&mut self.notes);
         for write in writes {
             let (Write::Put { key, .. } | Write::Delete { key }) = write else { continue };
             let Some(kind) = kinds::named(&key.kind) else { continue };
-            for read in [key, &RecordKey::new(&key.kind, "")] {
-                self.due.extend(self.readers.remove(read).into_iter().flatten());
+            if let Some(at) = notes.iter().position(|note| note == key) {
+                notes.swap_remove(at);
+            } else {
+                for read in [key, &RecordKey::new(&key.kind, "")] {
+                    self.due.extend(self.readers.remove(read).into_iter().flatten());
+                }
             }
             self.due.extend(self.parents.get(key).cloned());
             // A record that is gone is looked at once more, so that its tasks end.

@@ -316,6 +316,7 @@ impl Leader {
         };
         self.owners.wait(&key, read, plan.wake);
         self.owners.set_tasks(draft, &key, plan.tasks);
+        let former_writes = draft.writes().len();
         (kind.hooks().reconciled)(
             draft,
             records,
@@ -323,6 +324,7 @@ impl Leader {
             [&record.status, &status],
             self.now,
         );
+        self.owners.notes.extend(draft.writes()[former_writes..].iter().map(|it| it.key().clone()));
         is_changed |= status != record.status;
         record.status = status;
         let mut children = self.owners.memory(&key).children.clone();

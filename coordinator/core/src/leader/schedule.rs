@@ -20,7 +20,7 @@ use crate::decision::Millis;
 use crate::draft::Draft;
 
 /// Queued workloads of each project that are looked at between two ticks.
-const FRONT: usize = 16;
+pub(super) const FRONT: usize = 16;
 
 /// Whether a recorded reason would mislead about a workload that only waits behind another one.
 fn is_outdated(wait: &Wait) -> bool {

@@ -6,6 +6,7 @@ mod flight;
 mod generic;
 mod golden;
 mod histories;
+mod large;
 mod load;
 mod support;
 mod trace;
