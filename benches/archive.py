@@ -12,30 +12,23 @@ lose their index. The list of jobs is compared with what was done, and again aft
 
 import argparse
 import contextlib
-import json
 import os
 import random
 import re
 import tempfile
 import time
 import tomllib
-import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import grpc
+import rpc
 from upgrade import ask, configure, running
 
 JOB = 'name = "first"\nalgorithm = "transformer"\nchannels.train.uri = "file://text.txt"\nstop.max_steps = 3\n'
 SETTINGS = '[coordinator]\narchive_after = "200ms"\nsnapshot_entries = 200\n'
 NODES = ["n1", "n2", "n3"]
 CLIENTS = 16
-
-
-def field(number: int, data: bytes) -> bytes:
-    """A field of protobuf with less than 16 KiB."""
-    return bytes([number << 3 | 2, len(data) & 127 | 128, len(data) >> 7]) + data
 
 
 class Cluster:
@@ -47,17 +40,9 @@ class Cluster:
             path.write_text(path.read_text().replace("[coordinator]\n", SETTINGS))
         self.processes = {node: self.start(node) for node in NODES}
         self.token = (home / "tls/token").read_text().strip()
-        files = [(home / "tls" / name).read_bytes() for name in ["ca.pem", "host.key", "host.pem"]]
-        options = [
-            ("grpc.enable_http_proxy", 0),
-            ("grpc.max_receive_message_length", -1),
-            ("grpc.max_reconnect_backoff_ms", 200),
-            ("grpc.ssl_target_name_override", "cohort"),
-        ]
+        files = [home / "tls" / name for name in ["ca.pem", "host.key", "host.pem"]]
         members = tomllib.loads((home / "n1.toml").read_text())["coordinator"]["members"]
-        credentials = grpc.ssl_channel_credentials(*files)
-        channels = [grpc.secure_channel(one["address"], credentials, options) for one in members]
-        self.calls = [channel.unary_unary("/cohort.v1.Cluster/Execute") for channel in channels]
+        self.clients = [rpc.Client(one["address"], files, self.token) for one in members]
 
     def start(self, node: str) -> Any:
         words = ["COHORT_LOG=coordinator::archive=info,coordinator::raft_node::driver=debug"]
@@ -79,19 +64,7 @@ class Cluster:
                         return node
 
     def execute(self, command: str, **fields: Any) -> Any:
-        text = json.dumps({"command": command, **fields}).encode()
-        request = field(1, uuid.uuid4().hex.encode()) + field(2, text) + field(3, b"bench")
-        deadline = time.monotonic() + 120
-        while True:
-            try:
-                call = random.choice(self.calls)
-                reply = call(request, metadata=[("cohort-token", self.token)], timeout=60)
-                return json.loads(reply[next(at for at in range(1, 9) if reply[at] < 128) + 1 :])
-            except grpc.RpcError as error:
-                may_pass = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-                if not may_pass or time.monotonic() > deadline:
-                    raise
-                time.sleep(0.1)
+        return rpc.execute(self.clients, command, **fields)
 
     def jobs(self) -> dict[str, dict[str, str]]:
         """The tags of all jobs by their ids."""

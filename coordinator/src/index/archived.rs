@@ -37,9 +37,10 @@ const SCHEMA: &str = "
     PRAGMA synchronous = NORMAL;
     PRAGMA journal_size_limit = 16777216;
     PRAGMA wal_autocheckpoint = 1000;
+    PRAGMA cache_size = -32768;
     CREATE TABLE IF NOT EXISTS progress (layout TEXT, position INTEGER);";
-/// For each connection.
-const SETTINGS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -32768;";
+/// For each connection. The kernel caches the file, and a larger cache would grow with the history.
+const SETTINGS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;";
 
 /// Why the index cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -110,8 +111,8 @@ impl Archived {
         entries: impl IntoIterator<Item = (RecordKey, Option<Versioned>)>,
     ) -> Result<()> {
         let mut entries = Vec::from_iter(entries);
-        self.with(&self.writer, |db| {
-            let db = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        self.with(&self.writer, |connection| {
+            let db = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             let found = position(&db)?;
             if found != from {
                 self.progress.send_replace(Progress { position: found, stall: None });
@@ -141,7 +142,8 @@ impl Archived {
             db.execute("UPDATE progress SET position = ?", [to.cast_signed()])?;
             db.commit()?;
             self.progress.send_replace(Progress { position: to, stall: None });
-            Ok(())
+            // Its cache is only for the pages of one batch.
+            Ok(connection.execute_batch("PRAGMA shrink_memory")?)
         })
     }
 
