@@ -141,7 +141,7 @@ fn measure(projects: usize) {
         archiver.step(&cluster.records, &index).into_iter().for_each(|input| cluster.feed(input));
     }
     let after = cluster.records.snapshot().len();
-    assert_eq!(cluster.records.list(KIND_JOB, "").len(), jobs.len());
+    assert_eq!(cluster.records.list(KIND_JOB, "").count(), jobs.len());
     println!(
         "snapshot of {} ended jobs: {before} bytes; once they are archived: {after}",
         jobs.len()
