@@ -79,7 +79,7 @@ PARTS = [
         "1 --seconds 1 --peers mosec FastAPI",
     ),
     Part("serverless", "tables", "cold_start.py {cluster}", "--rounds 5", "--rounds 1"),
-    Part("transform", "tables", "transform.py {cluster} --only-speed", "500000 3", "4000 1"),
+    Part("transform", "tables", "transform.py --only-speed {cluster}", "500000 3", "4000 1"),
     Part(
         "automl",
         "automl",

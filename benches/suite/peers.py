@@ -211,7 +211,8 @@ class Cache:
 
     def _trial_data(self, folder: Path) -> None:
         data = self.get("data")
-        for path in [data / "airports.csv", *data.glob("*/*")]:
+        shutil.copy(data / "airports.csv", folder)
+        for path in data.glob("*/*"):
             short = folder / path.relative_to(data)
             short.parent.mkdir(exist_ok=True)
             with path.open("rb") as file:
