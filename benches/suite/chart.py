@@ -7,7 +7,8 @@ from results import Row, number
 
 WIDTH, LEFT, RIGHT, TOP, LINE = 900, 400, 845, 66, 17
 TICKS = [factor * 10.0**power for power in range(-3, 6) for factor in (1, 2, 5)]
-AHEAD, BEHIND, TARGET, GRID, INK = "#1565c0", "#c2410c", "#111827", "#e5e7eb", "#374151"
+MET, MISSED, TARGET = "#1565c0", "#c2410c", "#111827"
+STRIPE, GRID, INK = "#f1f5f9", "#d1d5db", "#374151"
 
 
 def text(x: float, y: float, content: str, more: str = "") -> str:
@@ -35,7 +36,7 @@ def draw(groups: dict[str, list[Row]]) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} {font}>',
         '<rect width="100%" height="100%" fill="white"/>',
         text(10, 16, "How many times as fast Cohort is", 'font-size="15" font-weight="bold"'),
-        text(10, 36, "Dot: the median of the rounds. Line: their range. Black mark: the target."),
+        text(10, 36, "Dot: the median. Line: the range. Black mark: the target. Orange: missed."),
     ]
     for tick in (it for it in TICKS if low < math.log(it) < high):
         x = place(tick)
@@ -45,10 +46,13 @@ def draw(groups: dict[str, list[Row]]) -> str:
     for title, group in groups.items():
         y += LINE
         shapes.append(text(10, y, title.replace("`", ""), 'font-weight="bold"'))
-        for row in group:
+        for at, row in enumerate(group):
             y += LINE
-            colour = AHEAD if row.median >= 1 else BEHIND
-            shapes.append(text(22, y, f"{row.name} – {row.peer}".replace("`", "")))
+            if at % 2 == 0:
+                # Behind the grid.
+                shapes.insert(2, line(16, y, WIDTH - 4, y, STRIPE, LINE))
+            colour = MET if row.met else MISSED
+            shapes.append(text(22, y, f"{row.name} / {row.peer}".replace("`", "")))
             shapes.append(line(place(min(row.values)), y, place(max(row.values)), y, colour, 2))
             if row.at_least:
                 shapes.append(

@@ -48,14 +48,17 @@ def tables(rows: list[Row], notes: str) -> str:
     def value(row: Row, values: list[float], has_unit: bool) -> str:
         return f"{spread(values)} {row.unit * has_unit}".strip()
 
-    found = []
+    # Each table stands where its first row does.
+    found = {}
     last: list[tuple[str, Callable[[Row], str]]] = [
         ("target", lambda row: row.target if row.met else f"**{row.target}**"),
         (notes, lambda row: row.note),
     ]
     if scored := [row for row in rows if row.scores]:
         tools = [(it, lambda row, it=it: f"{row.scores[it]:.4g}") for it in scored[0].scores]
-        found.append(table(scored, [("", lambda it: it.name), ("", lambda it: it.unit), *tools]))
+        found[rows.index(scored[0])] = table(
+            scored, [("", lambda it: it.name), ("", lambda it: it.unit), *tools]
+        )
     if compared := [row for row in rows if row.peer]:
         peer, unit = only([it.peer for it in compared]), only([it.unit for it in compared])
         columns: list[tuple[str, Callable[[Row], str]]] = [
@@ -64,11 +67,11 @@ def tables(rows: list[Row], notes: str) -> str:
             (peer or "beside", lambda it: f"{it.peer}: " * (not peer) + spread(it.theirs)),
             ("ratio", lambda it: "**{}**{}{}".format(*spread(it.values).partition(" "))),
         ]
-        found.append(table(compared, columns + last))
+        found[rows.index(compared[0])] = table(compared, columns + last)
     if figures := [row for row in rows if not row.peer and not row.scores]:
         columns = [("", lambda it: it.name), ("result", lambda it: value(it, it.ours, True))]
-        found.append(table(figures, columns + last))
-    return "\n\n".join(found)
+        found[rows.index(figures[0])] = table(figures, columns + last)
+    return "\n\n".join(found[at] for at in sorted(found))
 
 
 def render(measured: dict[str, Any]) -> dict[Path, str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 # AMD's virtual machines often name no model.
 ZEN = {(23, False): "Zen or Zen 2", (25, False): "Zen 3", (25, True): "Zen 4", (26, True): "Zen 5"}
 # The cores that other processes may use when a part begins, and how long it waits for that.
-BUSY_MAX, WAIT_SECONDS = 0.15, 30
+BUSY_MAX, WAIT_SECONDS = 0.15, 300
 
 
 def describe() -> dict[str, str]:
@@ -41,7 +41,9 @@ def becomes_idle() -> bool:
         user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
         return (user + nice + system) / os.sysconf("SC_CLK_TCK")
 
-    for _ in range(WAIT_SECONDS):
+    for second in range(WAIT_SECONDS):
+        if second == 10:
+            print("waiting until this machine is idle", flush=True)
         before = busy_seconds()
         time.sleep(1)
         if busy_seconds() - before <= BUSY_MAX:

@@ -105,6 +105,14 @@ class Run:
             found if found and found["command"] == shlex.join(part.words(self.is_trial)) else None
         )
 
+    def check_checkout(self, chosen: list[Part]) -> None:
+        """The document names one commit, also for the Python that runs from the checkout."""
+        if self.is_trial or all(self.kept(it) for it in chosen if it.name in IMPORTING):
+            return
+        words = ["git", "diff", "--quiet", self.commit, "--", "python/cohort"]
+        if subprocess.run(words, cwd=ROOT, check=False).returncode:
+            raise Refused(f"python/cohort is not that of the program; check out `{self.commit}`")
+
     def measure(self, part: Part) -> None:
         folder, words = self.folder / part.name, part.words(self.is_trial)
         folder.mkdir(parents=True, exist_ok=True)
@@ -154,6 +162,10 @@ def measure_all(args: argparse.Namespace) -> int:
     except BlockingIOError:
         raise Refused(f"another run uses `{args.cache}`; wait for it") from None
     run = None if args.install else Run(args.program or build(), cache, args.trial)
+    if run:
+        for part in chosen if args.again else []:
+            shutil.rmtree(run.folder / part.name, ignore_errors=True)
+        run.check_checkout(chosen)
     install_system()
     for part in chosen:
         for name in part.needs(args.trial):
@@ -161,8 +173,6 @@ def measure_all(args: argparse.Namespace) -> int:
     if run is None:
         return 0
     for number, part in enumerate(chosen, 1):
-        if args.again:
-            shutil.rmtree(run.folder / part.name, ignore_errors=True)
         is_kept = run.kept(part) is not None
         say(f"{number}/{len(chosen)} {part.name}{': kept from an earlier run' * is_kept}")
         if not is_kept:
