@@ -1,0 +1,517 @@
+"""The load of `soak.py`. Each kind of work keeps a ledger, and compares it with the cluster."""
+
+import collections
+import csv
+import functools
+import json
+import random
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, TypeVar
+
+import duckdb
+import stores
+from soak_cluster import FILES, ROOT, Cluster, Refused, Unknown
+
+T = TypeVar("T")
+# Work that takes longer counts as stuck, even if a later fault sets it free.
+STUCK_SECONDS = 600
+LINES = 20
+WORK = """
+echo "$COHORT_JOB $COHORT_GENERATION" > /dev/tcp/127.0.0.1/{port}
+number=${{1:-$(cat "$CLUSTER_DATA_BEFORE/number")}}
+seq -f "$number %g" {lines}
+sleep 0.$((number % 10))
+echo "{{\\"loss\\": $number}}" >> "$CLUSTER_METRICS_FILE"
+echo "output $number" > "$CLUSTER_OUTPUT_DIR/text"
+echo "$number" > "$CLUSTER_OUTPUT_DIR/number"
+echo "model $number" > "$CLUSTER_MODEL_DIR/text"
+"""
+PIPELINE = """
+name = "chain"
+parameters.number = 0
+steps.first.run = "bash work.sh {parameters.number}"
+steps.second.run = { command = "bash work.sh", data.before = "{steps.first.output}" }
+steps.register.register = { model = "{steps.second.model}", group = "registered" }
+"""
+LINE = """
+name = "line-{slope}"
+algorithm = "linear-learner"
+channels.train.uri = "{uri}"
+hyperparameters = {{ predictor_type = "regressor", epochs = 1 }}
+"""
+
+
+def expect(what: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise Refused(f"{what}: found {found!r:.300}, expected {expected!r:.300}")
+
+
+def insist(call: Callable[[], T], times: int = 10) -> T:
+    """Repeats a call that does no harm twice."""
+    for _ in range(times - 1):
+        try:
+            return call()
+        except Unknown:
+            time.sleep(1)
+    return call()
+
+
+def group(pairs: Iterable[tuple[Any, T]]) -> dict[Any, list[T]]:
+    groups = collections.defaultdict(list)
+    for key, value in pairs:
+        groups[key].append(value)
+    return groups
+
+
+def number_in(name: str) -> int:
+    return int(name.rpartition("-")[2])
+
+
+class Programs:
+    """The program of all commands, trials and steps. It reports each start past the cluster."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.starts: dict[str, list[int]] = collections.defaultdict(list)
+        self.server = socket.create_server(("127.0.0.1", 0), backlog=1024)
+        port = self.server.getsockname()[1]
+        (cluster.code / "work.sh").write_text(WORK.format(port=port, lines=LINES))
+        threading.Thread(target=self.listen, daemon=True).start()
+
+    def listen(self) -> None:
+        while True:
+            with self.server.accept()[0] as connection, connection.makefile() as file:
+                if words := file.readline().split():
+                    self.starts[words[0]].append(int(words[1]))
+
+    def load(self) -> None:
+        """Reads the lists that the checks need."""
+        self.commands = {it["id"]: it for it in self.cluster.ask("get command")}
+        self.models = group((it["name"], it) for it in self.cluster.ask("get model"))
+        self.children = group(
+            (it.get("parent", {}).get("id"), it["id"]) for it in self.commands.values()
+        )
+
+    def check_end(self, record: Any) -> None:
+        status = record["status"]
+        expect(f"state ({status['reason']})", record["state"], "succeeded")
+        seconds = (status["ended_ms"] - (record.get("created_ms") or status["submitted_ms"])) / 1000
+        if seconds > STUCK_SECONDS:
+            raise Refused(f"`{record['id']}` was stuck: it took {seconds:.0f} s")
+
+    def check(self, name: str, number: int) -> None:
+        record, ask = self.commands[name], self.cluster.ask
+        self.check_end(record)
+        last, starts = record["status"]["generation"], sorted(self.starts[name])
+        expect(f"generations of `{name}` that started", starts, sorted({*starts, last}))
+        expect(f"last start of `{name}`", starts[-1], last)
+        expect(f"metrics of `{name}`", record["status"]["metrics"], {"loss": number})
+        expect(f"models of `{name}`", len(self.models[record["name"]]), 1)
+        lines = ask(f"logs {name} --generation {last}")
+        printed = [it["text"] for it in lines if it["stream"] == "stdout"]
+        expect(f"log of `{name}`", printed, [f"{number} {it + 1}" for it in range(LINES)])
+        with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
+            ask(f"download {name} -o {folder}/files")
+            found = Path(folder, "files/output/text").read_text()
+        expect(f"output of `{name}`", found, f"output {number}\n")
+        self.check_model(self.models[record["name"]][0]["id"], number)
+
+    def check_model(self, model: str, number: int) -> None:
+        with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
+            self.cluster.ask(f"export {model} --format files -o {folder}/files")
+            found = Path(folder, "files/text").read_text()
+        expect(f"model `{model}`", found, f"model {number}\n")
+
+
+class Work:
+    """Each piece has a number. If it was acknowledged, it must be there once; else at most once."""
+
+    # Between two pieces.
+    seconds: float
+    at_once = 2
+
+    def __init__(self, cluster: Cluster, programs: Programs) -> None:
+        self.cluster, self.programs, self.name = cluster, programs, type(self).__name__.lower()
+        self.sent: set[int] = set()
+        # With the time.
+        self.acknowledged: dict[int, float] = {}
+        self.prepare()
+
+    def prepare(self) -> None:
+        pass
+
+    def do(self, number: int) -> None:
+        raise NotImplementedError
+
+    def find(self) -> dict[int, list[Any]]:
+        raise NotImplementedError
+
+    def check(self, number: int, found: Any) -> None:
+        raise NotImplementedError
+
+    def damage(self) -> int | None:
+        """Deletes a part of a piece from the store, and returns its number."""
+        return None
+
+    def copies(self, number: int) -> set[int]:
+        return {1} if number in self.acknowledged else {0, 1} if number in self.sent else {0}
+
+    def acknowledge(self, number: int) -> None:
+        self.acknowledged[number] = time.monotonic()
+
+    def delete_objects(self, prefix: str) -> None:
+        for key in self.cluster.objects(prefix):
+            self.cluster.s3.delete_object(Bucket=stores.BUCKET, Key=key)
+
+    def differences(self, only: int | None = None) -> list[str]:
+        found = insist(self.find)
+
+        def compare(number: int) -> str | None:
+            copies = found.get(number, [])
+            try:
+                if len(copies) not in self.copies(number):
+                    raise Refused(f"found {len(copies)}, expected {max(self.copies(number))}")
+                if copies:
+                    insist(lambda: self.check(number, copies[0]), 3)
+            except (Refused, Unknown, OSError, LookupError) as error:
+                return f"{self.name} {number}: {error!r}"
+            return None
+
+        with ThreadPoolExecutor(4) as pool:
+            numbers = sorted(self.sent | set(found)) if only is None else [only]
+            return [it for it in pool.map(compare, numbers) if it]
+
+
+class Commands(Work):
+    """Every fifth is deleted when it has ended."""
+
+    seconds, at_once = 2.5, 4
+
+    def prepare(self) -> None:
+        # Whether the deletion was acknowledged.
+        self.deleted: dict[int, bool] = {}
+
+    def do(self, number: int) -> None:
+        made = self.cluster.ask(f"run -d --name command-{number} -- bash work.sh {number}")[-1]
+        self.acknowledge(number)
+        self.cluster.ask(f"logs -f {made['id']}")
+        self.cluster.ask(f"follow {made['id']}")
+        if number % 5 == 0:
+            self.deleted[number] = False
+            self.cluster.ask(f"delete --kind command {made['id']}")
+            self.deleted[number] = True
+
+    def copies(self, number: int) -> set[int]:
+        if number in self.deleted:
+            return {0} if self.deleted[number] else {0, 1}
+        return super().copies(number)
+
+    def find(self) -> dict[int, list[Any]]:
+        own = (self.programs.commands[it] for it in self.programs.children[None])
+        return group((number_in(it["name"]), it["id"]) for it in own)
+
+    def check(self, number: int, found: Any) -> None:
+        self.programs.check(found, number)
+
+    def damage(self) -> int:
+        number = min(set(self.acknowledged) - set(self.deleted))
+        self.delete_objects(f"{ROOT}/jobs/{self.find()[number][0]}/logs/")
+        return number
+
+
+class Jobs(Work):
+    """Two ranks train. Whatever strikes them, the weights are those of an undisturbed job."""
+
+    seconds, steps, seeds = 15, 200, 3
+
+    def prepare(self) -> None:
+        (self.cluster.data / "text.txt").write_bytes(stores.TEXT)
+        file = self.cluster.folder / "job.toml"
+        file.write_text(stores.JOB.format(uri=self.cluster.data / "text.txt"))
+        self.submit = f"submit {file} --set stop.max_steps={self.steps} --set checkpoint.keep=1"
+        self.weights = [
+            self.cluster.ask(f"{self.submit} --set seed={seed} --follow")[-1]["sha256"]
+            for seed in range(self.seeds)
+        ]
+
+    def do(self, number: int) -> None:
+        own = f"--set name=job-{number} --set seed={number % self.seeds} --set resources.ranks=2"
+        job = self.cluster.ask(f"{self.submit} {own}")[-1]["job"]
+        self.acknowledge(number)
+        self.cluster.ask(f"follow {job}")
+
+    def find(self) -> dict[int, list[Any]]:
+        jobs = self.cluster.ask("get job --filter 'name contains job-'")
+        return group((number_in(it["name"]), it) for it in jobs)
+
+    def check(self, number: int, found: Any) -> None:
+        self.programs.check_end(found)
+        weights, job = self.weights[number % self.seeds], found["id"]
+        models = [it["spec"]["files"]["fact"] for it in self.programs.models[found["name"]]]
+        expect("models", [it["sha256"] for it in models], [weights])
+        with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
+            self.cluster.ask(f"export {found['name']} --format safetensors -o {folder}/model")
+            saved = self.cluster.ask(f"checkpoint export {job} -o {folder}/checkpoint")[-1]
+        expect("weights of the last checkpoint", saved["sha256"], weights)
+        points = self.cluster.run(["metrics", job, "--csv", "-m", "train:loss"]).splitlines()
+        steps = {int(it["step"]) for it in csv.DictReader(points)}
+        # A rank that is killed takes the points with it that it has not sent.
+        needed = range(1, self.steps + 1) if found["status"]["generation"] == 1 else [self.steps]
+        expect("steps without a point", sorted(set(needed) - steps), [])
+
+    def damage(self) -> int:
+        number = min(self.acknowledged)
+        self.delete_objects(f"{ROOT}/jobs/{self.find()[number][0]['id']}/checkpoints/")
+        return number
+
+
+class Searches(Work):
+    seconds = 20
+
+    def do(self, number: int) -> None:
+        values = ",".join(str(3 * number + it) for it in range(3))
+        search = f"--strategy grid --param x={values} --parallel 2 --minimize loss"
+        made = self.cluster.ask(f"tune -d --name search-{number} {search} -- bash work.sh {{x}}")
+        self.acknowledge(number)
+        self.cluster.ask(f"follow {made[-1]['tuning']}")
+
+    def find(self) -> dict[int, list[Any]]:
+        return group((number_in(it["name"]), it) for it in self.cluster.ask("get tuning"))
+
+    def check(self, number: int, found: Any) -> None:
+        self.programs.check_end(found)
+        shown = self.cluster.ask(f"tune --show {found['id']}")[-1]
+        trials = {it["run"]: int(it["parameters"]["x"]) for it in shown["trials"]}
+        expect("values", sorted(trials.values()), [3 * number + it for it in range(3)])
+        expect("results", [it["value"] for it in shown["trials"]], list(trials.values()))
+        expect("best", shown["best"]["value"], 3 * number)
+        expect("trials", sorted(self.programs.children[found["id"]]), sorted(trials))
+        for trial, value in trials.items():
+            self.programs.check(trial, value)
+
+
+class Pipelines(Work):
+    seconds = 15
+
+    def prepare(self) -> None:
+        (self.cluster.code / "pipeline.toml").write_text(PIPELINE)
+        self.cluster.ask("pipeline save")
+
+    def do(self, number: int) -> None:
+        run = self.cluster.ask(f"pipeline run chain -d -p number={number}")[-1]["run"]
+        self.acknowledge(number)
+        self.cluster.ask(f"follow {run}")
+
+    def find(self) -> dict[int, list[Any]]:
+        runs = self.cluster.ask("get pipeline-run")
+        return group((it["spec"]["parameters"]["number"], it) for it in runs)
+
+    def check(self, number: int, found: Any) -> None:
+        self.programs.check_end(found)
+        steps = {name: it["properties"] for name, it in found["status"]["steps"].items()}
+        commands = [steps["first"]["id"], steps["second"]["id"]]
+        expect("steps", sorted(self.programs.children[found["id"]]), commands)
+        for command in commands:
+            self.programs.check(command, number)
+        source, registered = steps["second"]["model"], self.programs.models["registered"]
+        versions = [it["id"] for it in registered if it["spec"]["from"] == source]
+        expect("registered versions", versions, [steps["register"]["model"]])
+        self.programs.check_model(versions[0], number)
+
+
+class Requests(Work):
+    """The endpoint `steady` keeps its model and its replica; `changing` keeps neither."""
+
+    seconds, at_once, inputs = 0.05, 4, 10
+
+    def prepare(self) -> None:
+        self.answers = {}
+        for slope in (3, 2):
+            table, file = self.cluster.data / f"{slope}.csv", self.cluster.folder / "line.toml"
+            table.write_text("".join(f"{slope * x},{x}\n" for x in range(200)))
+            file.write_text(LINE.format(slope=slope, uri=table))
+            self.cluster.ask(f"submit {file} --follow")
+            self.cluster.ask(f"deploy line-{slope} --name steady --host-label name=w3")
+            self.answers[slope] = [self.predict("steady", x) for x in range(self.inputs)]
+        expect("distinct answers", len({*self.answers[2], *self.answers[3]}), 2 * self.inputs)
+        self.cluster.ask("deploy line-2 --name changing --replicas 2")
+
+    def predict(self, endpoint: str, x: int) -> bytes:
+        path = f"/endpoints/{endpoint}/invocations"
+        return self.cluster.send("POST", path, str(x).encode(), "text/csv")
+
+    def do(self, number: int) -> None:
+        endpoint, slopes = random.choice([("steady", [2]), ("changing", [2, 3])])
+        x = number % self.inputs
+        if (answer := self.predict(endpoint, x)) not in [self.answers[it][x] for it in slopes]:
+            raise Refused(f"`{endpoint}` has answered {answer!r} to {x}")
+        self.acknowledge(number)
+
+    def differences(self, only: int | None = None) -> list[str]:
+        """Each answer was checked when it came. Now the recorded model must be the one that serves."""
+        differences = []
+        for record in self.cluster.ask("get endpoint"):
+            model = record["status"]["variants"][0]["spec"]["model"]
+            found = [self.predict(record["id"], x) for x in range(self.inputs)]
+            if found != self.answers[number_in(model.partition(":")[0])]:
+                differences.append(f"endpoint `{record['id']}` does not serve `{model}`")
+        return differences
+
+
+class Updates(Work):
+    seconds, at_once = 20, 1
+
+    def do(self, number: int) -> None:
+        try:
+            self.cluster.ask(f"deploy line-{2 + number % 2} --name changing")
+        except Refused as error:
+            # A new replica that a fault strikes rolls the update back, and the caller is told.
+            raise (Unknown(error) if str(error).startswith("exit code 7") else error) from None
+        self.acknowledge(number)
+        self.check(number, insist(lambda: self.cluster.ask("get endpoint changing"))[-1])
+
+    def find(self) -> dict[int, list[Any]]:
+        return {max(self.acknowledged): self.cluster.ask("get endpoint changing")}
+
+    def check(self, number: int, found: Any) -> None:
+        if number == max(self.sent):
+            models = [it["spec"]["model"] for it in found["status"]["variants"]]
+            expect("model", models, [f"line-{2 + number % 2}:1"])
+
+    def differences(self, only: int | None = None) -> list[str]:
+        """Only the last one is left."""
+        return super().differences(max(self.acknowledged))
+
+
+class Features(Work):
+    """Each write is read back at any coordinator."""
+
+    seconds, at_once, ids, start = 0.2, 4, 500, 1_700_000_000
+
+    def prepare(self) -> None:
+        features = "--feature id:integer --feature time:float --feature number:integer"
+        self.cluster.ask(f"features create users --id id --time time {features}")
+
+    def row(self, number: int) -> dict[str, float]:
+        return {"id": number % self.ids, "time": self.start + number / 4, "number": number}
+
+    def do(self, number: int) -> None:
+        request = {"put": [self.row(number)], "key": str(number)}
+        insist(lambda: self.cluster.send("PUT", "/features/users/records", request), 3)
+        self.acknowledge(number)
+        self.check_online(number)
+
+    def check_online(self, number: int) -> None:
+        path = f"/features/users/records?id={number % self.ids}"
+        found = json.loads(self.cluster.send("GET", path))["values"]
+        newest = max(number, found["number"]) if found["number"] in self.sent else number
+        expect("online record", found, self.row(newest) | {"id": number % self.ids})
+
+    def find(self) -> dict[int, list[Any]]:
+        self.cluster.send("POST", "/features/users/flush")
+        self.newest = {it % self.ids: it for it in sorted(self.acknowledged)}
+        with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
+            for place, key in enumerate(self.cluster.objects(f"{FILES}/features/")):
+                self.cluster.s3.download_file(stores.BUCKET, key, f"{folder}/{place}.parquet")
+            rows = duckdb.sql(f"SELECT id, time, number FROM '{folder}/*.parquet'").fetchall()
+        return group((row[2], row) for row in rows)
+
+    def check(self, number: int, found: Any) -> None:
+        expect("offline row", found, tuple(self.row(number).values()))
+        if self.newest.get(number % self.ids) == number:
+            self.check_online(number)
+
+    def damage(self) -> int:
+        before = self.find()
+        self.delete_objects(self.cluster.objects(f"{FILES}/features/")[0])
+        return min((before.keys() - self.find().keys()) & self.acknowledged.keys())
+
+
+class Runs(Work):
+    """MLflow's runs. Each of their calls is acknowledged by itself."""
+
+    seconds, at_once, batches = 3, 3, 3
+
+    def prepare(self) -> None:
+        self.experiment = self.call("experiments/create", name="soak")["experiment_id"]
+        self.parts: dict[int, set[object]] = collections.defaultdict(set)
+
+    def call(self, route: str, **request: Any) -> Any:
+        return json.loads(self.cluster.send("POST", f"/api/2.0/mlflow/{route}", request))
+
+    def points(self, number: int, batch: int) -> list[dict[str, Any]]:
+        steps = range(10 * batch, 10 * batch + 10)
+        return [
+            {"key": "loss", "value": number + it / 8, "timestamp": it + 1, "step": it}
+            for it in steps
+        ]
+
+    def artifact(self, run: str) -> str:
+        return f"/api/2.0/mlflow-artifacts/artifacts/{self.experiment}/{run}/artifacts/text"
+
+    def do(self, number: int) -> None:
+        made = self.call("runs/create", experiment_id=self.experiment, run_name=f"run-{number}")
+        self.acknowledge(number)
+        run, parts = made["run"]["info"]["run_id"], self.parts[number]
+        for batch in range(self.batches):
+            params = [{"key": f"p{batch}", "value": str(number)}]
+            request = {"run_id": run, "params": params, "metrics": self.points(number, batch)}
+            # MLflow's client repeats calls, too.
+            insist(functools.partial(self.call, "runs/log-batch", **request), 3)
+            parts.add(batch)
+        self.cluster.send("PUT", self.artifact(run), f"artifact {number}".encode(), "text/plain")
+        parts.add("artifact")
+        self.call("runs/update", run_id=run, status="FINISHED")
+        parts.add("end")
+
+    def find(self) -> dict[int, list[Any]]:
+        runs, page = [], {"next_page_token": ""}
+        while "next_page_token" in page:
+            token = page["next_page_token"]
+            page = self.call("runs/search", experiment_ids=[self.experiment], page_token=token)
+            runs += page.get("runs", [])
+        return group((number_in(it["info"]["run_name"]), it) for it in runs)
+
+    def check(self, number: int, found: Any) -> None:
+        run, parts = found["info"]["run_id"], self.parts[number]
+        path = f"/api/2.0/mlflow/metrics/get-history?run_id={run}&metric_key=loss"
+        points = json.loads(self.cluster.send("GET", path)).get("metrics", [])
+        params = {it["key"]: it["value"] for it in found["data"].get("params", [])}
+        batches = group((it["step"] // 10, it) for it in points)
+        for batch in {*batches, *parts} - {"artifact", "end"}:
+            expect("points", batches[batch], self.points(number, batch))
+            expect("parameter", params.get(f"p{batch}"), str(number))
+        if "artifact" in parts:
+            text = self.cluster.send("GET", self.artifact(run)).decode()
+            expect("artifact", text, f"artifact {number}")
+        if "end" in parts:
+            expect("status", found["info"]["status"], "FINISHED")
+
+    def damage(self) -> int:
+        number = min(it for it, parts in self.parts.items() if "artifact" in parts)
+        self.delete_objects(f"{ROOT}/jobs/{self.find()[number][0]['info']['run_id']}/artifacts/")
+        return number
+
+
+class Lists(Work):
+    """What somebody looks at meanwhile. The first job must stay in the list."""
+
+    seconds = 5
+
+    def do(self, number: int) -> None:
+        self.cluster.ask("jobs --all --sort -loss --limit 50")
+        first = self.cluster.ask("get job --filter 'name = line-2'")
+        expect("the first job", [it["state"] for it in first], ["succeeded"])
+        self.acknowledge(number)
+
+    def differences(self, only: int | None = None) -> list[str]:
+        return []
+
+
+KINDS = [Requests, Updates, Jobs, Commands, Searches, Pipelines, Features, Runs, Lists]
