@@ -97,7 +97,7 @@ async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<
         }
         Ok(found) => Ok((found.kind, found.envelope.id)),
         Err(error) if kind.is_none() && error.class() == ExitClass::NotFound => Err(error
-            .with_hint(match named::other(client, &default, name).await {
+            .with_hint(match named::other(client, &default, name).await? {
                 Some(Entry { kind, envelope, .. }) if kind == KIND_MODEL => {
                     format!("`cluster delete {}` deletes the model", envelope.id)
                 }

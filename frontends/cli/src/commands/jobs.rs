@@ -255,17 +255,18 @@ pub async fn watch(global: &Global, name: &str) -> Result<()> {
     if super::label::find(&client, name).await?.is_some() {
         return super::label::watch(global, &client, name).await;
     }
-    if super::optimize::is_meant(&client, name).await {
+    if super::optimize::is_meant(&client, name).await? {
         return super::optimize::watch(global, &client, name).await;
     }
     // The endpoint of a job's model has the job's name, and never ends.
     let will_end = |one: &Workload<Spec>| {
         !matches!(one.spec, Spec::Replicas(_)) && !one.status.phase.is_terminal()
     };
-    let found = find(&client, name, will_end).await.map(|one| format!("@{}", one.id));
+    let found =
+        named::if_any(find(&client, name, will_end).await)?.map(|one| format!("@{}", one.id));
     let status = match follow(&client, found.as_deref().unwrap_or(name), global.json).await {
         Err(missing) if missing.class() == ExitClass::NotFound => {
-            let other = named::other(&client, &Spec::KINDS, name).await;
+            let other = named::other(&client, &Spec::KINDS, name).await?;
             let other = other.filter(|it| it.row.columns.contains_key("done")).ok_or(missing)?;
             let (kind, id) = (&other.kind, &other.envelope.id);
             if kind == coordinator_core::kinds::pipeline::KIND_PIPELINE_RUN {

@@ -189,7 +189,7 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<Job>> {
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => return Ok(None),
         found => found?,
     };
-    let newest = client.workload(KIND_WORKLOAD, name).await.ok();
+    let newest = super::named::if_any(client.workload(KIND_WORKLOAD, name).await)?;
     let is_own = |parent: Reference| parent.kind == KIND_LABELING;
     Ok(newest.is_none_or(|it| it.parent.is_some_and(is_own)).then_some(job))
 }

@@ -117,8 +117,16 @@ pub async fn listed_run(client: &ClusterClient, name: &str, missing: ClientError
     client.run(name).await.optional()?.ok_or_else(|| missing.into())
 }
 
-/// A record with this name whose kind is not among `tried`, for a hint.
-pub async fn other(client: &ClusterClient, tried: &[&str], name: &str) -> Option<Entry> {
+/// What a search has found that may well fail. A cluster that does not answer has not said that there is nothing.
+pub fn if_any<T>(found: std::result::Result<T, impl Into<CliError>>) -> Result<Option<T>> {
+    match found.map_err(Into::<CliError>::into) {
+        Err(error) if error.class() == ExitClass::Unavailable => Err(error),
+        found => Ok(found.ok()),
+    }
+}
+
+/// A record with this name whose kind is not among `tried`.
+pub async fn other(client: &ClusterClient, tried: &[&str], name: &str) -> Result<Option<Entry>> {
     let others: Vec<&str> = kinds().into_iter().filter(|kind| !tried.contains(kind)).collect();
-    find(client, &others, name, |_| true).await.ok()
+    if_any(find(client, &others, name, |_| true).await)
 }

@@ -15,7 +15,7 @@ use coordinator_core::kinds::optimization::{
 use serde_json::json;
 
 use super::run::tag;
-use super::{models, table, transform};
+use super::{models, named, table, transform};
 use crate::args::Global;
 use crate::context::connect;
 use crate::error::{CliError, Result};
@@ -128,10 +128,12 @@ pub async fn optimize(global: &Global, args: &Optimize) -> Result<()> {
 }
 
 /// Whether a name is that of an optimisation, and no later job or command has taken it.
-pub async fn is_meant(client: &ClusterClient, name: &str) -> bool {
-    let Ok(found) = client.record::<Optimization>(name).await else { return false };
-    let newest = client.workload(api::records::KIND_WORKLOAD, name).await.ok();
-    newest.zip(found.status.command).is_none_or(|(newest, own)| newest.id == own)
+pub async fn is_meant(client: &ClusterClient, name: &str) -> Result<bool> {
+    let Some(found) = named::if_any(client.record::<Optimization>(name).await)? else {
+        return Ok(false);
+    };
+    let newest = named::if_any(client.workload(api::records::KIND_WORKLOAD, name).await)?;
+    Ok(newest.zip(found.status.command).is_none_or(|(newest, own)| newest.id == own))
 }
 
 /// Waits for an optimisation and shows its result. It continues after Ctrl-C.

@@ -37,7 +37,7 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
     let mut hint = None;
     if asked.is_none() && !found.as_ref().is_ok_and(is_going) {
         let other = named::other(&client, &[&default[..], &[KIND_MODEL]].concat(), name)
-            .await
+            .await?
             .filter(is_going);
         hint = other.map(|Entry { kind, .. }| {
             format!("`cluster stop {name} --kind {kind}` stops the {kind}")

@@ -120,7 +120,7 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
         Some(found) => transform::resume(&client, found).await?,
         None => resume_changed(&client, name, &args.overrides).await?,
     }
-    let is_job = client.job(name).await.is_ok();
+    let is_job = super::named::if_any(client.job(name).await)?.is_some();
     if args.follow {
         let status = follow(&client, name, global.json).await?;
         if !is_job {

@@ -209,7 +209,7 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<RecordOf<
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => return Ok(None),
         found => found?,
     };
-    let newest = client.workload(api::records::KIND_WORKLOAD, name).await.ok();
+    let newest = super::named::if_any(client.workload(api::records::KIND_WORKLOAD, name).await)?;
     let is_own = |id: &Name| found.status.command.as_ref().is_none_or(|own| own == id);
     let is_meant = newest.is_none_or(|workload| is_own(&workload.id));
     Ok(is_meant.then_some(found))
