@@ -55,7 +55,7 @@ class Run:
         self.unknown: collections.Counter[str] = collections.Counter()
 
     def part(self, moment: float | None = None) -> float:
-        return ((moment or time.monotonic()) - self.began) / (60 * self.given.minutes)
+        return ((moment or time.monotonic()) - self.began) / (60 * float(self.given.minutes))
 
     def say(self, text: str) -> None:
         clock = time.strftime("%H:%M:%S", time.gmtime())
@@ -89,21 +89,13 @@ class Run:
             with open(self.cluster.folder / "samples.jsonl", "a") as file:
                 file.writelines(json.dumps(dataclasses.asdict(it)) + "\n" for it in samples)
 
-    @contextlib.contextmanager
-    def paused(self, name: str) -> Iterator[None]:
-        self.cluster.processes[name].send_signal(signal.SIGSTOP)
-        try:
-            yield
-        finally:
-            self.cluster.processes[name].send_signal(signal.SIGCONT)
-
     def elect(self, name: str) -> None:
         """Pauses each other leader until it is replaced."""
-        for _ in range(50):
+        for _ in range(100):
             if (leader := until("a leader", self.cluster.leader)) == name:
                 return
             self.say(f"pause {leader}, so that {name} can lead")
-            with self.paused(leader):
+            with self.cluster.pause(leader):
                 until("another leader", self.cluster.leader)
         raise TimeoutError(f"{name} was never elected")
 
@@ -128,7 +120,7 @@ class Run:
             time.sleep(seconds)
             cluster.start(name)
         else:
-            with self.paused(name):
+            with cluster.pause(name):
                 time.sleep(seconds)
 
     def strike_task(self, how: str, role: str, seconds: float) -> bool:

@@ -9,6 +9,7 @@ import secrets
 import shlex
 import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,7 @@ class Cluster:
         self.ports = dict(zip(COORDINATORS, ports[3:6], strict=True))
         self.s3 = stores.client(f"http://127.0.0.1:{s3}")
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.paused = ""
         self.keys = {"admin": secrets.token_hex(32)}
         (folder / "token").touch(0o600)
         (folder / "token").write_text(self.keys["admin"])
@@ -83,6 +85,16 @@ class Cluster:
     def kill(self, name: str) -> None:
         self.processes[name].kill()
         self.processes[name].wait()
+
+    @contextlib.contextmanager
+    def pause(self, name: str) -> Iterator[None]:
+        self.paused = name
+        self.processes[name].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.processes[name].send_signal(signal.SIGCONT)
+            self.paused = ""
 
     def tasks(self, role: str, *workers: str) -> list[int]:
         """The ids of the ranks or replicas on these workers."""
@@ -164,7 +176,7 @@ class Cluster:
         return {key: float(value) for key, _, value in pairs}
 
     def leader(self) -> str | None:
-        found = {name: self.gauges(name) for name in COORDINATORS}
+        found = {name: self.gauges(name) for name in COORDINATORS if name != self.paused}
         leading = [name for name, it in found.items() if it.get("cohort_raft_is_leader")]
         return max(leading, key=lambda name: found[name]["cohort_raft_term"], default=None)
 

@@ -14,7 +14,7 @@ from soak_cluster import COORDINATORS, Cluster
 # The parts of the run that are compared: in 90 minutes, the first and last ten of the last hour.
 WINDOWS = [(3 / 9, 4 / 9), (8 / 9, 1.0)]
 PERCENT_MAX = 10
-MEMORY, LOG, INDEX = "memory, MiB", "Raft's log and snapshot, MiB", "index of the archive, MiB"
+MEMORY, LOG, INDEX = "memory, MiB", "Raft database, MiB", "index of the archive, MiB"
 MEASURES = [MEMORY, "descriptors", "threads", LOG, INDEX]
 
 
@@ -32,7 +32,8 @@ class Sample:
 def sample(cluster: Cluster, part: float) -> list[Sample]:
     n1_leads = bool(cluster.gauges("n1").get("cohort_raft_is_leader"))
     pids = {name: it.pid for name, it in cluster.processes.items()}
-    pids |= {"replica": pid for pid in cluster.tasks("replica", "w3")}
+    for pid in cluster.tasks("replica", "w3"):
+        pids["replica"] = pid
     samples = []
     for name, pid in pids.items():
         # It may be dead.
@@ -45,7 +46,7 @@ def sample(cluster: Cluster, part: float) -> list[Sample]:
             values["threads"] = status["Threads"]
             for file in (cluster.folder / name / "raft").glob("*/*"):
                 measure = INDEX if file.name.startswith("index.") else LOG
-                values[measure] = values.get(measure, 0) + file.stat().st_size / 2**20
+                values[measure] = values.get(measure, 0) + file.stat().st_blocks / 2048
             samples.append(Sample(part, name, pid, n1_leads, values))
     return samples
 

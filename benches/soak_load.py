@@ -417,7 +417,9 @@ class Features(Work):
         self.cluster.send("POST", "/features/users/flush")
         self.newest = {it % self.ids: it for it in sorted(self.acknowledged)}
         with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
-            for place, key in enumerate(self.cluster.objects(f"{FILES}/features/")):
+            if not (keys := self.cluster.objects(f"{FILES}/features/")):
+                return {}
+            for place, key in enumerate(keys):
                 self.cluster.s3.download_file(stores.BUCKET, key, f"{folder}/{place}.parquet")
             rows = duckdb.sql(f"SELECT id, time, number FROM '{folder}/*.parquet'").fetchall()
         return group((row[2], row) for row in rows)
@@ -440,7 +442,7 @@ class Runs(Work):
 
     def prepare(self) -> None:
         self.experiment = self.call("experiments/create", name="soak")["experiment_id"]
-        self.parts: dict[int, set[object]] = collections.defaultdict(set)
+        self.parts: dict[int, set[Any]] = collections.defaultdict(set)
 
     def call(self, route: str, **request: Any) -> Any:
         return json.loads(self.cluster.send("POST", f"/api/2.0/mlflow/{route}", request))
@@ -484,7 +486,7 @@ class Runs(Work):
         points = json.loads(self.cluster.send("GET", path)).get("metrics", [])
         params = {it["key"]: it["value"] for it in found["data"].get("params", [])}
         batches = group((it["step"] // 10, it) for it in points)
-        for batch in {*batches, *parts} - {"artifact", "end"}:
+        for batch in {*batches, *parts.intersection(range(self.batches))}:
             expect("points", batches[batch], self.points(number, batch))
             expect("parameter", params.get(f"p{batch}"), str(number))
         if "artifact" in parts:
