@@ -16,6 +16,8 @@ const STEPS_MAX: usize = 512;
 const OTHERS_MAX: usize = 256;
 /// Largest number of jobs with events. Those without new events for the longest time are dropped first.
 const FEEDS_MAX: usize = 1024;
+/// The same for jobs that have ended. Their events are for a client that begins to follow a moment too late.
+const ENDED_MAX: usize = 64;
 /// Largest number of events that are copied at once under the lock.
 const BATCH_MAX: usize = 128;
 
@@ -35,10 +37,14 @@ struct Feed {
     next: u64,
     changed: watch::Sender<u64>,
     touched: u64,
+    has_ended: bool,
 }
 
 impl Feed {
     fn push(&mut self, event: JobEvent, version: Option<u64>) {
+        if let JobEvent::Status(status) = &event {
+            self.has_ended = status.phase.is_terminal();
+        }
         let is_step = matches!(event, JobEvent::Step(_));
         let max = if is_step { STEPS_MAX } else { OTHERS_MAX };
         let mut same = (0..).zip(&self.events).filter_map(|(place, entry)| {
@@ -78,16 +84,25 @@ struct State {
 impl State {
     fn feed(&mut self, job: &Name) -> &mut Feed {
         self.clock += 1;
-        if !self.feeds.contains_key(job) && self.feeds.len() >= FEEDS_MAX {
-            let idle = self.feeds.iter().filter(|(_, feed)| feed.changed.receiver_count() == 0);
-            let oldest = idle.min_by_key(|(_, feed)| feed.touched).map(|(name, _)| name.clone());
-            if let Some(oldest) = oldest {
-                self.feeds.remove(&oldest);
-            }
+        if !self.feeds.contains_key(job) {
+            self.make_room(ENDED_MAX, |feed| feed.has_ended);
+            self.make_room(FEEDS_MAX, |_| true);
         }
         let feed = self.feeds.entry(job.clone()).or_default();
         feed.touched = self.clock;
         feed
+    }
+
+    /// Drops the oldest feeds of a sort that nobody reads, until there are fewer than `max` of it.
+    fn make_room(&mut self, max: usize, is_of_sort: fn(&Feed) -> bool) {
+        let count = self.feeds.values().filter(|feed| is_of_sort(feed)).count();
+        for _ in max..=count {
+            let is_idle = |feed: &Feed| is_of_sort(feed) && feed.changed.receiver_count() == 0;
+            let idle = self.feeds.iter().filter(|(_, feed)| is_idle(feed));
+            let oldest = idle.min_by_key(|(_, feed)| feed.touched).map(|(name, _)| name.clone());
+            let Some(oldest) = oldest else { return };
+            self.feeds.remove(&oldest);
+        }
     }
 }
 
@@ -138,6 +153,7 @@ mod tests {
     use api::Generation;
     use api::ids::Step;
     use api::protocol::events::StepMetrics;
+    use api::records::{JobStatus, Phase};
 
     use super::*;
 
@@ -198,5 +214,24 @@ mod tests {
         assert_eq!(state.feeds.len(), FEEDS_MAX);
         assert!(state.feeds.contains_key(&watched.job), "a watched feed was dropped");
         assert!(!state.feeds.contains_key(&name(1)), "the oldest idle feed was kept");
+    }
+
+    #[test]
+    fn only_the_newest_feeds_of_ended_jobs_stay() {
+        let feeds = Arc::new(Feeds::default());
+        let name = |n: usize| format!("job-{n}").parse::<Name>().expect("a name");
+        let status =
+            |phase| JobEvent::Status(Box::new(JobStatus { phase, ..JobStatus::default() }));
+        // The first is resumed, and the second is still read.
+        feeds.publish(&name(0), status(Phase::Failed), None);
+        feeds.publish(&name(0), status(Phase::Queued), None);
+        let _reader = feeds.subscribe(&name(1));
+        for number in 1..=3 * ENDED_MAX {
+            feeds.publish(&name(number), status(Phase::Succeeded), None);
+        }
+        let state = lock(&feeds.state);
+        assert_eq!(state.feeds.len(), 1 + ENDED_MAX);
+        let kept = [0, 1, 2, 3 * ENDED_MAX].map(|number| state.feeds.contains_key(&name(number)));
+        assert_eq!(kept, [true, true, false, true]);
     }
 }

@@ -25,6 +25,9 @@ use tracing::warn;
 
 use crate::rpc::status::refused;
 
+/// A session forgets the workloads that have left Raft when it knows so many more than Raft has records.
+const FORMER_MAX: usize = 1024;
+
 /// What a caller has shown who says that it is a worker.
 #[derive(Clone, Debug)]
 pub(crate) struct Claim {
@@ -93,8 +96,13 @@ impl Claim {
                 found.and_then(|it| serde_json::from_slice::<Workload<IgnoredAny>>(&it.json).ok());
             found.is_some_and(|it| it.status.gang.iter().any(|place| place.worker == self.worker))
         };
-        // An earlier session may have started it.
         let mut known = lock(&self.workloads);
+        if known.len() > records.count_all() + FORMER_MAX {
+            let is_live =
+                |id: &str| Spec::KINDS.iter().any(|kind| records.get_live(kind, id).is_some());
+            known.retain(|id| id == workload || is_live(id.as_str()));
+        }
+        // An earlier session may have started it.
         known.contains(workload)
             || (Spec::KINDS.into_iter().any(is_placed) && known.insert(workload.clone()))
     }
@@ -180,6 +188,7 @@ mod tests {
         let name = |text: &str| text.parse::<Name>().expect("a name");
         let claim =
             Claim { worker: name("w1"), hashes: Hashes::default(), workloads: Arc::default() };
+        (0..FORMER_MAX).for_each(|number| claim.give(&name(&format!("former-{number}"))));
         claim.give(&name("own"));
         for (workload, expected) in [("own", 1), ("other", 0)] {
             let task =
@@ -192,5 +201,6 @@ mod tests {
                 matches!(message, WorkerMessage::Logs { lines, .. } if lines.len() == expected)
             );
         }
+        assert_eq!(*lock(&claim.workloads), BTreeSet::from([name("own")]));
     }
 }
