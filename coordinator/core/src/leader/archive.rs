@@ -33,6 +33,7 @@ impl Leader {
                 head
             }
             Archiving::Evict(archived) => {
+                self.owners.forget_readers(records);
                 let evicted = self.evict(draft, records, archived);
                 if evicted == 0 && records.head().needed == records.head().last() {
                     return;

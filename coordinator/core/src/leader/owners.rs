@@ -117,6 +117,14 @@ impl Owners {
         !stays
     }
 
+    /// Forgets the readers that have left Raft. What they have read may never be written again.
+    pub(super) fn forget_readers(&mut self, records: &Records) {
+        self.readers.retain(|_, readers| {
+            readers.retain(|reader| records.entry(&reader.kind, &reader.id).is_some());
+            !readers.is_empty()
+        });
+    }
+
     /// Makes those due whose time has come.
     pub(super) fn wake(&mut self, now: Millis) {
         self.due.extend(self.wakes.extract_if(.., |_, time| *time <= now).map(|(key, _)| key));
@@ -214,5 +222,24 @@ impl Owners {
         let Some(Memory { observations, .. }) = memory else { return };
         while observations.pop_front_if(|old| time.since(old.time) > OBSERVED_MS).is_some() {}
         observations.push_back(Observation { time, child: child.id.clone(), values });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transaction::Transaction;
+
+    #[test]
+    fn a_reader_is_forgotten_when_it_has_left_raft() {
+        let [staying, gone] = ["staying", "gone"].map(|id| RecordKey::new("pipeline-run", id));
+        let [shared, own] = ["shared:1", "own:1"].map(|id| RecordKey::new("model", id));
+        let (mut owners, mut records) = (Owners::default(), Records::default());
+        let writes = vec![Write::Put { key: staying.clone(), json: b"{}".to_vec() }];
+        records.apply(1, &Transaction { writes, ..Transaction::default() });
+        owners.wait(&staying, [shared.clone()].into(), None);
+        owners.wait(&gone, [shared.clone(), own].into(), None);
+        owners.forget_readers(&records);
+        assert_eq!(owners.readers, BTreeMap::from([(shared, BTreeSet::from([staying]))]));
     }
 }
