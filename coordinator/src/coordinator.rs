@@ -321,7 +321,7 @@ impl Coordinator {
         http.features.follow(forwarder.clone());
         let reporting = crate::queues::reports::send(forwarder.clone());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(reporting));
-        http.report_demands(forwarder, shutdown.clone());
+        http.connect(forwarder, shutdown.clone());
         let services = Services {
             audit,
             audit_log,

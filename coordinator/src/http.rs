@@ -24,6 +24,7 @@ use crate::features::Access;
 use crate::queues::Queues;
 use crate::raft_node::RaftHandle;
 use crate::rpc::forward::Forwarder;
+use crate::rpc::peers::Peers;
 
 /// Pause before another attempt to listen.
 const RETRY: Duration = Duration::from_secs(5);
@@ -59,6 +60,7 @@ pub(crate) struct HttpFront {
     pub(crate) features: Access,
     pub(crate) gate: Gate,
     raft: watch::Sender<RaftHandle>,
+    peers: watch::Sender<Option<Arc<Peers>>>,
     demands: gateway::Demands,
     _shutdown: DropGuard,
 }
@@ -77,8 +79,9 @@ impl HttpFront {
         let fronts = &mut options.fronts;
         let guarded = queues.routes(newest.clone()).merge(features.routes());
         fronts.queues = std::mem::take(&mut fronts.queues).merge(guarded);
-        let gate =
-            Gate::new(options.keys.clone(), fronts.audit.clone(), guard::Newest(newest.clone()));
+        let peers = watch::Sender::new(None);
+        let source = guard::Newest(newest.clone(), peers.subscribe());
+        let gate = Gate::new(options.keys.clone(), fronts.audit.clone(), source);
         for router in [fronts.aws.as_mut(), fronts.apps.as_mut(), Some(&mut fronts.routed)]
             .into_iter()
             .flatten()
@@ -93,11 +96,12 @@ impl HttpFront {
         let opened = (Arc::clone(&address), Arc::clone(&routes));
         tokio::spawn(serve_http(options, endpoints, opened, shutdown.clone()));
         let _shutdown = shutdown.drop_guard();
-        Self { address, routes, metrics, features, gate, raft, demands, _shutdown }
+        Self { address, routes, metrics, features, gate, raft, peers, demands, _shutdown }
     }
 
-    /// Tells the leader of the requests for variants that scale, until `shutdown`.
-    pub(crate) fn report_demands(&self, forwarder: Forwarder, shutdown: CancellationToken) {
+    /// Lets the gate ask the leader, and tells the leader of the requests for variants that scale, until `shutdown`.
+    pub(crate) fn connect(&self, forwarder: Forwarder, shutdown: CancellationToken) {
+        self.peers.send_replace(Some(Arc::clone(&forwarder.peers)));
         let reporting = demand::report(self.demands.clone(), forwarder);
         tokio::spawn(shutdown.run_until_cancelled_owned(reporting));
     }

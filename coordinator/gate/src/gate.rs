@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use coordinator_core::kinds::team::{self, Key};
 use coordinator_core::rights::{Rights, project_of, project_of_address, project_of_workload};
 use coordinator_core::{Millis, Records, full_name};
 use store::SigningKeys;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::pass::Pass;
 use crate::rates::Rates;
@@ -27,6 +28,8 @@ const CALLERS_MAX: usize = 4_096;
 const START_WAIT: Duration = Duration::from_secs(5);
 /// So long a follower waits before it refuses: the key, job or bucket may have been made a moment ago.
 const LAG_WAIT: Duration = Duration::from_millis(250);
+/// So long it then waits for what the leader has committed.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(10);
 
 /// A coordinator's copy of the records.
@@ -41,6 +44,8 @@ pub trait Source: Send + Sync {
     fn is_leader(&self) -> bool;
     /// Whether it has heard from no leader for longer than `coordinator.cut_off_after`.
     fn is_cut_off(&self) -> bool;
+    /// Ends when they have all that the leader has committed by now; at once if there is no leader to ask.
+    fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }
 
 /// The rights of a caller at one index of the log.
@@ -260,23 +265,11 @@ impl Gate {
         Ok(granted)
     }
 
-    /// Decides again while newer records may be on their way.
     pub(crate) async fn patiently<T>(
         &self,
         decide: impl Fn() -> Result<T, Refused>,
     ) -> Result<T, Refused> {
-        let source = &self.0.source;
-        let (mut applied, mut waited) = (source.applied(), Duration::ZERO);
-        let mut decision = decide();
-        while decision.is_err() && waited < LAG_WAIT && !source.is_leader() {
-            sleep(POLL).await;
-            waited += POLL;
-            if source.applied() != applied {
-                applied = source.applied();
-                decision = decide();
-            }
-        }
-        decision
+        patiently(&*self.0.source, decide).await
     }
 
     /// Writes a refusal to the audit log, if it is one for the caller's rights.
@@ -306,5 +299,84 @@ impl Gate {
 
     pub(crate) fn audit(&self) -> &Sink {
         &self.0.audit
+    }
+}
+
+/// Decides again while newer records may be on their way. A follower that is behind must not deny what the leader has
+/// acknowledged: clients do not repeat such a request.
+async fn patiently<T>(
+    source: &dyn Source,
+    decide: impl Fn() -> Result<T, Refused>,
+) -> Result<T, Refused> {
+    let (mut applied, mut waited) = (source.applied(), Duration::ZERO);
+    let mut decision = decide();
+    while decision.is_err() && !source.is_leader() {
+        if waited >= LAG_WAIT {
+            let is_current = timeout(LEADER_WAIT, source.catch_up()).await.is_ok();
+            let behind =
+                || Refused::unavailable("this coordinator is behind the leader: try again");
+            return decide().map_err(|refused| if is_current { refused } else { behind() });
+        }
+        sleep(POLL).await;
+        waited += POLL;
+        if source.applied() != applied {
+            applied = source.applied();
+            decision = decide();
+        }
+    }
+    decision
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    /// Its records are old until it has asked the leader.
+    struct Follower {
+        can_catch_up: bool,
+        is_current: AtomicBool,
+    }
+
+    impl Source for Follower {
+        fn records(&self) -> Arc<Records> {
+            Arc::default()
+        }
+
+        fn applied(&self) -> u64 {
+            0
+        }
+
+        fn has_caught_up(&self) -> bool {
+            true
+        }
+
+        fn is_leader(&self) -> bool {
+            false
+        }
+
+        fn is_cut_off(&self) -> bool {
+            false
+        }
+
+        fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+            self.is_current.store(self.can_catch_up, Ordering::Relaxed);
+            if self.can_catch_up { Box::pin(ready(())) } else { Box::pin(pending()) }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_follower_denies_only_with_the_records_of_the_leader() {
+        let status = async |can_catch_up: bool, exists: bool| {
+            let follower = Follower { can_catch_up, is_current: AtomicBool::new(false) };
+            let decide = || match exists && follower.is_current.load(Ordering::Relaxed) {
+                true => Ok(()),
+                false => Err(Refused::forbidden("no run")),
+            };
+            patiently(&follower, decide).await.map_or_else(|it| it.status.as_u16(), |()| 200)
+        };
+        let found = tokio::join!(status(true, true), status(true, false), status(false, true));
+        assert_eq!(found, (200, 403, 503));
     }
 }

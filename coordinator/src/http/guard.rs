@@ -1,6 +1,8 @@
 //! The rights that the gateway's own routes need: endpoints, their queues, features and `/metrics`.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::caller::{Caller, Front, Proof, Role};
 use axum::http::request::Parts;
@@ -16,9 +18,16 @@ use store::Credential;
 use tokio::sync::watch;
 
 use crate::raft_node::RaftHandle;
+use crate::rpc::peers::Peers;
 
-/// The records of the newest Raft node.
-pub(super) struct Newest(pub(super) watch::Receiver<RaftHandle>);
+/// Longer than the gate waits, so that a leader that is slow does not count as one that is gone.
+const LEADER_WAIT: Duration = Duration::from_secs(10);
+
+/// The records of the newest Raft node, and its peers as soon as it has them.
+pub(super) struct Newest(
+    pub(super) watch::Receiver<RaftHandle>,
+    pub(super) watch::Receiver<Option<Arc<Peers>>>,
+);
 
 impl Source for Newest {
     fn records(&self) -> Arc<Records> {
@@ -39,6 +48,19 @@ impl Source for Newest {
 
     fn is_cut_off(&self) -> bool {
         self.0.borrow().is_cut_off()
+    }
+
+    fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let peers = self.1.borrow().clone();
+        let caught_up = async move {
+            let peers = peers?;
+            let (leader, address) = (peers.raft.status().leader?, peers.leader_address()?);
+            let committed = peers.probe(leader, address, LEADER_WAIT).await?.commit_index;
+            let mut applied = peers.raft.watch_applied();
+            let _ = applied.wait_for(|index| *index >= committed).await;
+            Some(())
+        };
+        Box::pin(async move { caught_up.await.unwrap_or_default() })
     }
 }
 
