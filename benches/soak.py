@@ -152,6 +152,9 @@ class Run:
         for turn in range(int(length / every)):
             at = (turn + 0.5) * every
             is_unrest = any(low <= at / length < high for low, high in UNREST)
+            # So both windows have the same faults.
+            if any(at - every < low * length <= at for low, _ in soak_growth.WINDOWS):
+                others = self.deal(TARGETS)
             how, target = next(leaders if is_unrest and turn % 3 else others)
             seconds = self.dice.uniform(1, min(20, every / 2))
             time.sleep(max(0, self.began + at - time.monotonic()))

@@ -62,7 +62,11 @@ class Cluster:
         for place, name in enumerate([*COORDINATORS, *SLOTS]):
             (folder / f"{name}.toml").write_text(f"""
                 cluster = {{ dir = "{folder}/{name}", token_file = "{folder}/token" }}
-                coordinator = {{ node = {place % 3 + 1}, members = [{", ".join(members)}] }}
+                coordinator.node = {place % 3 + 1}
+                coordinator.members = [{", ".join(members)}]
+                # So both happen several times in each window, and between two changes of the leader.
+                coordinator.snapshot_entries = 2000
+                coordinator.archive_after = "1m"
                 worker.name = "{name}"
                 worker.slots = {SLOTS.get(name, 0)}
                 worker.labels.name = "{name}"
