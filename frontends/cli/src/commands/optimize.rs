@@ -90,7 +90,7 @@ pub fn step(origin: &str, table: &toml::Table) -> Result<Child> {
 }
 
 fn apply(args: Optimize) -> Result<Apply> {
-    let name = args.name.map_or_else(|| super::named::after(&args.model, "optimize"), Ok)?;
+    let name = args.name.map_or_else(|| named::after(&args.model, "optimize"), Ok)?;
     let Optimize { rows, tolerance, agreement, accuracy_loss, speedup, cpus, memory, .. } = args;
     let is_sized = cpus.is_some() || memory.is_some();
     let spec = OptimizationSpec {
