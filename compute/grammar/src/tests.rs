@@ -109,6 +109,27 @@ fn bounds_agree_with_arithmetic() {
 }
 
 #[test]
+fn many_patterns_of_one_string_take_bounded_work() {
+    let letters = 'a'..='l';
+    let each: Vec<_> = letters.clone().map(|it| format!(r#"{{"pattern": "{it}"}}"#)).collect();
+    let ahead: String = letters.map(|it| format!("(?=.*{it})")).collect();
+    for text in
+        [format!(r#"{{"allOf": [{}]}}"#, each.join(",")), format!(r#"{{"pattern": "^{ahead}"}}"#)]
+    {
+        let grammar = schema(&text);
+        assert!(accepts(&grammar, r#""lkjihg-fedcba""#) && !accepts(&grammar, r#""abcdefghijk""#));
+    }
+    let each = (20..80).map(|n| format!(r#"{{"pattern": "a.{{{n}}}$", "maxLength": 50}}"#));
+    let ahead: String = (20..80).map(|n| format!("(?=.*a.{{{n}}}$)")).collect();
+    for text in [
+        format!(r#"{{"allOf": [{}]}}"#, Vec::from_iter(each).join(",")),
+        format!(r#"{{"pattern": "^{ahead}", "maxLength": 50}}"#),
+    ] {
+        assert!(Grammar::new(&Shape::Schema(text)).is_err());
+    }
+}
+
+#[test]
 fn a_refusal_names_the_place_and_the_cause() {
     let explosive = vec![r#"{"anyOf": [{}, {}, {}, {}]}"#; 40].join(",");
     for (text, expected) in [

@@ -265,6 +265,8 @@ impl<'a> Values<'a> {
                 let member = make.sequence(&[member, rest]);
                 next = make.any_of(&[member, if is_required { NEVER } else { next }]);
                 may_end &= !is_required;
+                // The work grows with the square of the optional members.
+                make.spend(0)?;
             }
         }
         Ok(self.enclosed(["{", "}"], next, may_end))
