@@ -28,6 +28,8 @@ pub(crate) struct Piece {
     labels: Vec<String>,
     /// Indices into `labels`, by the label as the file has it.
     numbers: HashMap<String, usize>,
+    /// The same by the label as `labels` has it.
+    canonical_numbers: HashMap<String, usize>,
     /// In the order of the file, channel last.
     pixels: PixelBuffer,
     /// Rows that are not images.
@@ -47,11 +49,10 @@ impl Piece {
     pub(crate) fn push(&mut self, place: u64, label: &str, image: Result<&[f32], String>) {
         let number = self.numbers.get(label).copied().or_else(|| {
             let canonical = canonical_label(label)?.into_owned();
-            let known = self.labels.iter().position(|other| *other == canonical);
-            let number = known.unwrap_or(self.labels.len());
-            if known.is_none() {
-                self.labels.push(canonical);
-            }
+            let number = *self.canonical_numbers.entry(canonical).or_insert_with_key(|canonical| {
+                self.labels.push(canonical.clone());
+                self.labels.len() - 1
+            });
             self.numbers.insert(label.to_owned(), number);
             Some(number)
         });
