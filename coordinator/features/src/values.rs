@@ -84,7 +84,8 @@ pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
         let time = text.parse::<Timestamp>().ok().filter(|_| is_plain_time(text));
         return time.map(|time| time.as_nanosecond()).filter(is_in_range).ok_or_else(|| {
             let example = "2024-01-31T23:59:59Z or 2024-01-31T23:59:59.25+01:00";
-            format!("found {}, expected a time such as {example}", shown(value))
+            let found = shown(value);
+            format!("found {found}, expected a time such as {example}, in the years 1 to 9999")
         });
     }
     let nanoseconds = |seconds: f64| {

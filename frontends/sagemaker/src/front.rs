@@ -46,7 +46,11 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         return s3.serve(Request::from_parts(head, body)).await;
     }
     let answered = async {
-        let unread = |error| ApiError::validation(format!("cannot read the request: {error}"));
+        let unread = |error| {
+            ApiError::validation(format!(
+                "the request is incomplete, or has more than {REQUEST_BYTES_MAX} bytes: {error}"
+            ))
+        };
         let body = match runtime::endpoint_of(head.uri.path()) {
             Some(_) => runtime::read(body).await?,
             None => to_bytes(body, REQUEST_BYTES_MAX).await.map_err(unread)?,

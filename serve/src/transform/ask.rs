@@ -182,7 +182,8 @@ impl Asker {
         let asked = async {
             let request = request.body(Body::from(body)).map_err(|error| error.to_string())?;
             let (head, body) = self.proxy.send(request).await?.into_parts();
-            let body = to_bytes(body, ANSWER_BYTES_MAX).await.map_err(|error| error.to_string())?;
+            let unread = |error| format!("it is incomplete, or has more than 1 GiB ({error})");
+            let body = to_bytes(body, ANSWER_BYTES_MAX).await.map_err(unread)?;
             Ok::<_, String>((head, body))
         };
         let limit = self.batch.timeout.unwrap_or(TIMEOUT);

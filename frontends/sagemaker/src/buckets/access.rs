@@ -19,6 +19,8 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use store::buckets::{default_uri, folder_of, in_store};
 use store::{Buckets, Credential, STORE_BUCKET};
 
+use super::forward::length_of;
+use super::front::XML_BYTES_MAX;
 use super::objects::failed;
 use super::{layout, split};
 use crate::context::Api;
@@ -357,6 +359,15 @@ impl S3Access for Access {
             uri: cx.uri(),
             headers: cx.headers(),
         };
+        // s3s would answer with an internal error, which clients repeat.
+        if matches!(asked.operation, "DeleteObjects" | "CompleteMultipartUpload")
+            && length_of(asked.headers) > Some(XML_BYTES_MAX as u64)
+        {
+            return Err(s3_error!(
+                MaxMessageLengthExceeded,
+                "the request has more than {XML_BYTES_MAX} bytes of XML: name fewer keys or parts"
+            ));
+        }
         visit.check(cx.credentials(), asked).await
     }
 

@@ -27,7 +27,7 @@ use crate::keys;
 use crate::signature::Scope;
 
 /// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
-const XML_BYTES_MAX: usize = 4 << 20;
+pub(super) const XML_BYTES_MAX: usize = 4 << 20;
 
 /// All of S3; cheap to clone.
 #[derive(Clone)]

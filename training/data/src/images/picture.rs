@@ -107,7 +107,7 @@ fn open(bytes: &[u8]) -> Result<impl ImageDecoder, String> {
     }
     if decoder.total_bytes() > PICTURE_ALLOCATION_MAX {
         let (width, height) = decoder.dimensions();
-        return Err(format!("is too large: {width}x{height} pixels; scale it down"));
+        return Err(format!("is too large: {width}x{height} pixels, {}", expected_size()));
     }
     Ok(decoder)
 }
@@ -117,8 +117,16 @@ fn unusable(error: &image::ImageError) -> String {
         image::ImageError::Unsupported(kind) => {
             format!("is a kind of picture that is not supported: {kind}")
         }
+        image::ImageError::Limits(_) => format!("is too large: {}", expected_size()),
         _ => format!("is damaged or cut off: {error}"),
     }
+}
+
+fn expected_size() -> String {
+    let mib = PICTURE_ALLOCATION_MAX >> 20;
+    format!(
+        "expected at most {PICTURE_SIDE_MAX} pixels a side and {mib} MiB decoded; scale it down"
+    )
 }
 
 /// Whether a JPEG file reaches its end marker (ITU-T T.81, annex B). Decoders replace a missing

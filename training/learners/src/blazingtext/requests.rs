@@ -111,9 +111,10 @@ impl Model for TextModel {
             k => Err(format!("k is {k}, expected at least 1, or -1 for all labels")),
         });
         let wanted = wanted.collect::<Result<Vec<_>, _>>()?;
-        if let numbers @ NUMBERS_MAX.. = wanted.iter().sum() {
+        let numbers: usize = wanted.iter().sum();
+        if numbers > NUMBERS_MAX {
             let problem =
-                format!("the answer would have {numbers} numbers, expected under {NUMBERS_MAX}");
+                format!("the answer would have {numbers} numbers, expected at most {NUMBERS_MAX}");
             return Err(format!("{problem}: send fewer instances").into());
         }
         let (tree, mut body) = (self.tree(), Vec::new());
