@@ -111,7 +111,8 @@ fn ranks_that_differ_in_their_streams_do_not_form_a_group() {
     for (streams, world, expected) in [
         (0, 2, "0 streams per peer, expected 1 to 8"),
         (9, 2, "9 streams per peer, expected 1 to 8"),
-        (8, 200, "8 streams to each of 200 ranks take more than 960 descriptors"),
+        (8, 107, "8 streams to each of 107 ranks take more than 960 descriptors"),
+        (1, 481, "a world of 481 ranks, expected 1 to 480"),
     ] {
         let (mut listeners, peers) = super::listeners(world);
         let tcp = TcpOptions { streams, ..TcpOptions::default() };

@@ -273,6 +273,15 @@ pub async fn put(
 mod tests {
     use super::*;
 
+    #[test]
+    fn files_beyond_a_window_wait_and_listings_go_back_for_a_day() {
+        let files: Files = (0..=200_000).map(|number| (HOUR_MS, number.to_string())).collect();
+        let (taken, hour_ms, seen) = choose(files.clone(), 0, &BTreeSet::new(), 50 * HOUR_MS);
+        assert_eq!((taken.len(), hour_ms), (200_000, HOUR_MS));
+        let (rest, hour_ms, _) = choose(files, hour_ms, &seen, 50 * HOUR_MS);
+        assert_eq!((rest.len(), hour_ms), (1, 26 * HOUR_MS));
+    }
+
     /// Files arrive up to 20 hours late, runs come at any time, and some of them fail.
     #[test]
     fn each_file_is_in_exactly_one_window_that_counts() {

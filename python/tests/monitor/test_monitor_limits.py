@@ -1,0 +1,37 @@
+"""Limits of docs/reference/limits.md that only an analysis's own settings reach."""
+
+from cohort.monitor import analyzer, clarify
+
+
+def test_classes(work):
+    names = [f"c{number}" for number in range(2001)]
+    columns = {"ground_truth_attribute": "y", "inference_attribute": "answer"}
+    data = work.csv({"y": names, "answer": names})
+    result = work.run(analyzer, data, analysis_type="MODEL_QUALITY", **columns)
+    assert result.code == 1 and "more than 2,000 classes" in result.message
+
+
+def test_subgroups(work):
+    def run(groups):
+        rows = range(2 * groups)
+        data = {"y": [it % 2 for it in rows], "sex": [it % 3 for it in rows]}
+        config = {
+            "label": "y",
+            "label_values_or_threshold": [1],
+            "facet": [{"name_or_index": "sex", "value_or_threshold": [0]}],
+            "group_variable": "town",
+            "methods": {"pre_training_bias": {"methods": ["CDDL"]}},
+        }
+        towns = [f"t{it // 2}" for it in rows]
+        return work.run(clarify, work.csv(data | {"town": towns}), analysis_config=config)
+
+    assert run(5000).code == 0
+    assert "more than 5,000 values" in run(5001).message
+
+
+def test_rows_of_a_baseline(work, server):
+    config = {"methods": {"shap": {"baseline": [[1, 2]] * 1001}}}
+    settings = {"analysis_config": config, "endpoint_name": "e", "AWS_ENDPOINT_URL": server.url}
+    server.model = lambda body: "\n".join("0.5" for _ in body.split())
+    result = work.run(clarify, work.csv({"a": [1, 2], "b": [3, 4]}), **settings)
+    assert result.code == 1 and "more than 1,000 rows" in result.message
