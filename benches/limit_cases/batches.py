@@ -11,16 +11,13 @@ TWO = "--classes=a,b"
 
 
 def label(c: Cluster, *options: str, data: str = "") -> None:
-    """Ends the job when its items are checked, before it installs its editor."""
-    line = f"label -d --task=text-classification --name={(name := c.name())}"
+    """With data, it waits for their refusal. Without, it stops the job at once."""
+    line = f"label -d --task=text-classes --name={(name := c.name())}"
     c.cli(line, data or c.upload("a\n", "a.txt"), f"--output=s3://bucket/{name}", *options)
-    status = lambda: c.record("labeling", name)["status"]  # noqa: E731
-    try:
-        if data:
-            c.until(lambda: status()["phase"] == "failed")
-            raise Refused(status()["reason"])
-    finally:
-        c.command("stop", kind="labeling", name=name)
+    if data:
+        c.until(lambda: c.record("labeling", name)["status"]["phase"] == "failed")
+        raise Refused(c.record("labeling", name)["status"]["reason"])
+    c.command("stop", kind="labeling", name=name)
 
 
 row("items; their manifest")
@@ -96,6 +93,8 @@ refuses(
     "1GiB",
     lambda c, n: transform(c, *WHOLE, "--payload=0B", data=c.file("", size=1024 * MIB + n)),
     at="untried",
+    is_slow=True,
+    gib=2,
 )
 row("response to a request")
 refuses(

@@ -119,13 +119,14 @@ refuses("-1000", "-1000", lambda c, n: c.cli(f"{NOWHERE} --priority={n} true"), 
 
 
 def overtakes(c: Cluster, limit: int) -> None:
-    """Only two can run: the last that may overtake the first, and the one behind it."""
-    template = c.json(f"{NOWHERE} true")["spec"]
-    c.each(range(limit - 1), lambda _: submit(c, **template | {"name": c.name()}))
-    blocker = submit(c)
-    behind = submit(c, **template | {"name": c.name()}), submit(c)
-    c.until(lambda: c.record("command", blocker)["status"]["phase"] == "running")
-    assert c.record("command", behind[1])["status"]["phase"] == "queued"
+    """Those that wait have no host."""
+    c.each(range(limit), lambda number: waiting(c, number))
+    last = submit(c)
+    c.until(lambda: c.record("command", last)["status"]["phase"] == "running")
+    waiting(c, limit)
+    behind = submit(c)
+    time.sleep(3)
+    assert c.record("command", behind)["status"]["phase"] == "queued"
 
 
 row("workloads behind the first")
@@ -139,8 +140,7 @@ def preempts(c: Cluster, count: int) -> int:
     stubborn = ["sh", "-c", "trap '' TERM; touch $0; sleep 999"]
     victims = [submit(c, argv=[*stubborn, f"up{number}"]) for number in range(count)]
     c.until(lambda: len(list(c.work.glob("up*"))) == count)
-    urgent = c.json(f"{NOWHERE} --priority=1 true")["spec"]["queue"] | {"host_labels": {}}
-    last = [submit(c, queue=urgent) for _ in range(count)][-1]
+    last = [submit(c, queue={"priority": 1}) for _ in range(count)][-1]
     c.until(lambda: "other preemptions" in c.record("command", last)["status"]["reason"])
     return sum(c.record("command", it)["status"]["phase"] != "running" for it in victims)
 
@@ -180,9 +180,11 @@ row("machines of a pool")
 refuses("1,000", "1..=1000", lambda c, n: c.cli(f"capacity --max {n}"), at="passes")
 
 
-def roles(c: Cluster, count: int) -> None:
-    c.each(words(999), lambda it: c.apply("project", {}, it))
-    c.apply("user", {"roles": dict.fromkeys(["default", *words(count - 1)], "viewer")})
+def roles(c: Cluster, limit: int) -> None:
+    """The project `default` needs no record."""
+    names = ["default", *c.each(words(limit), lambda it: c.apply("project", {}, it))]
+    c.apply("user", {"roles": dict.fromkeys(names[:limit], "viewer")})
+    refusal(f"{limit} roles", lambda: c.apply("user", {"roles": dict.fromkeys(names, "viewer")}))
 
 
 def key(c: Cluster, number: int) -> None:
@@ -193,8 +195,8 @@ def key(c: Cluster, number: int) -> None:
 
 row("projects; roles")
 fills("1,000", "{n} projects", lambda c, _: c.apply("project", {}), config="")
-refuses("1,000", "{n} roles", roles, config="")
-fills("200", "{n} keys", key, config="")
+holds("1,000", roles, is_slow=True)
+fills("200", "{n} keys", key, is_slow=True)
 untried("30 days", "it would wait for a month")
 
 row("name of a job")
@@ -244,13 +246,13 @@ holds("2 MiB", full_run)
 def variants(c: Cluster, names: list[str], **more: Any) -> None:
     """An endpoint for whose replicas there is no host."""
     one = {"model": f"{handler(c)}:1", "listen": "127.0.0.1:0", "replicas": 1, "weight": 1}
-    one |= {"serving": {"hosts": {"host_labels": {"no": "host"}}}, **more}
+    one |= {"serving": {"hosts": {"labels": {"no": "host"}}}}
     deployment = {"number": 1, "variants": [one | {"name": it} for it in names]}
-    c.apply("endpoint", {"deployment": deployment})
+    c.apply("endpoint", {"deployment": deployment, **more})
 
 
 def scaling(c: Cluster, **rules: Any) -> None:
-    variants(c, ["v"], scaling={"min": 1, "max": 2, **rules})
+    variants(c, ["v"], scaling={"v": {"min": 1, "max": 2, **rules}})
 
 
 def step_policy(name: str, count: int) -> dict[str, Any]:
@@ -294,11 +296,13 @@ refuses("200", "{n}", serverless_config, at="passes")
 def tune(c: Cluster, *options: str) -> Any:
     line = f"tune -d --name={c.name()} --host-label=no=host --minimize=loss --strategy=random"
     used = ["{" + it.split("=")[1] + "}" for it in options if it.startswith("--param")]
-    return c.json(line, *options, "--", "true", *used)
+    name = c.json(line, *options, "--", "true", *used)["tuning"]
+    # Its trials would keep later workloads from starting.
+    return c.command("stop", kind="tuning", name=name)["record"]
 
 
 def definitions(c: Cluster, count: int) -> None:
-    spec = c.record("tuning", tune(c, X)["tuning"])["spec"]
+    spec = tune(c, X)["spec"]
     each = [spec["definitions"][0] | {"name": it} for it in words(count)]
     c.apply("tuning", spec | {"definitions": each})
 

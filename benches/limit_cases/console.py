@@ -125,7 +125,7 @@ def key(c: Cluster, seconds: int) -> None:
     form = {"content_type": "application/x-www-form-urlencoded", **c.browser}
     response = c.send("POST", "/sign-in", f"key={own}".encode(), **form).getresponse()
     form["cookie"] = response.headers["set-cookie"].split(";")[0]
-    c.http("POST", "/team/keys", f"expires={seconds}s".encode(), **form)
+    c.http("POST", "/team/keys", f"label=k&expires={seconds}s".encode(), **form)
 
 
 row("a key that a user creates")
@@ -208,12 +208,12 @@ def sockets(c: Cluster, limit: int) -> None:
 
     def connect(number: int) -> Any:
         path, headers = apps[number % len(apps)]
-        response = c.send("GET", path, **headers).getresponse()
-        if response.status != 101:
-            raise Refused(response.read().decode())
-        return response, links.append(response.fp)
+        while (response := (link := c.send("GET", path, **headers)).getresponse()).status != 101:
+            if "not ready yet" not in (text := response.read().decode()):
+                raise Refused(text)
+            time.sleep(0.2)
+        return link, response
 
-    links: list[Any] = []
     apps = [enter(submit(c, app=True, argv=[sys.executable, "-c", APP])) for _ in range(8)]
     held = [connect(number) for number in range(limit)]
     refusal(f"{limit} WebSockets", lambda: connect(len(held)))

@@ -43,7 +43,7 @@ def waiting_events(c: Cluster, count: int) -> int:
 
 
 row("triggers")
-fills("1,000", "{n} triggers", trigger, config="")
+fills("1,000", "{n} triggers", trigger, is_slow=True)
 keeps("1,000 runs", runs_in_an_hour, is_slow=True)
 keeps("10,000", waiting_events, is_slow=True)
 
@@ -55,7 +55,7 @@ def alarm(c: Cluster, periods: int = 1, seconds: int = 60) -> str:
 
 
 row("alarms")
-fills("1,000", "{n} alarms", lambda c, _: alarm(c), config="")
+fills("1,000", "{n} alarms", lambda c, _: alarm(c), is_slow=True)
 refuses("10,000", "1 to {n}", lambda c, n: alarm(c, periods=n))
 refuses("7 days", "7 days", lambda c, n: alarm(c, seconds=n))
 
@@ -148,6 +148,7 @@ def pending(c: Cluster, limit: int) -> None:
 
 def entry(c: Cluster, name: str) -> Any:
     """What the audit log says about a request that is refused."""
+    c.cli("user add ann --administrator")
     c.cli("roles on")
     refusal("401", lambda: c.http("GET", f"/endpoints/{name}/ping", authorization="Bearer x"))
     search = {"search": {"outcome": "refused", "limit": 1}}

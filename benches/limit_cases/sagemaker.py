@@ -52,7 +52,7 @@ def fail(name: str, text: str = "") -> Any:
 
 def translated(c: Cluster, count: int) -> None:
     """Random text has half of its size again when it is compressed."""
-    define(c, [fail(it, os.urandom(1500).hex()) for it in words(count // 5700)])
+    define(c, [fail(it, os.urandom(1500).hex()) for it in words(count // 5200)])
 
 
 row("definition of a pipeline")
@@ -134,7 +134,8 @@ refuses("128 MiB", "more than 128 MiB", sent_on, is_slow=True)
 def file_list(c: Cluster, count: int) -> None:
     """With the key of a user, as a login sends it."""
     c.cli("user add", user := c.name(), "--administrator")
-    c.variables = c.variables | c.json("env --user", user)
+    id, _, secret = c.json("key create --user", user)["key"].rpartition(".")
+    c.variables |= {"AWS_ACCESS_KEY_ID": id, "AWS_SECRET_ACCESS_KEY": secret}
     c.clients.clear()
     body = b"{}".ljust(count)
     key = f"source/{int(time.time()) // 604_800}/folders/{hashlib.sha256(body).hexdigest()}.json"
@@ -214,8 +215,8 @@ def parameters(c: Cluster, count: int) -> None:
 
 def callback(c: Cluster, count: int) -> None:
     text = "steps.a.callback = { message = 'm', outputs = { a = '' } }"
-    name = c.json("pipeline run -d", c.file(f"name = '{c.name()}'\n{text}", "pipeline.toml"))["run"]
-    c.until(lambda: "waits" in c.cli("pipeline show", name))
+    file = c.file(f"name = '{c.name()}'\n{text}", "pipeline.toml")
+    name = c.json("pipeline run -d", file)["run"]
     c.cli(f"pipeline answer {name} a --output=a={'x' * count}")
 
 

@@ -142,7 +142,7 @@ def recommend(c: Cluster, count: int = 1, body: int = 4, **more: Any) -> None:
 
 row("a recommendation")
 refuses("100 settings", "1 to {n}", recommend)
-refuses("700 KiB", "1 to {n}", lambda c, n: recommend(c, body=n // 4 * 3), step=4)
+refuses("700 KiB", "1 to {n}", lambda c, n: recommend(c, body=n // 3 * 3), step=3)
 refuses("20,000", MOST, lambda c, n: recommend(c, rate=n))
 refuses("10 minutes", "to 10m", lambda c, n: recommend(c, duration=f"{n}s"))
 row("containers of a model")

@@ -88,8 +88,10 @@ def scalar(step: int) -> bytes:
 
 def board(c: Cluster, files: str) -> tuple[int, str]:
     """The number of points, and the log."""
-    path = "f\"{os.environ['CLUSTER_TENSORBOARD_DIR']}/events.out.tfevents.{n}.h\""
-    code = "import os\nos.makedirs(os.environ['CLUSTER_TENSORBOARD_DIR'], exist_ok=True)\n"
+    path = (
+        "f\"{os.environ['CLUSTER_TENSORBOARD_DIR']}/events.out.tfevents.{int(time.time())}.h{n}\""
+    )
+    code = "import os, time\nos.makedirs(os.environ['CLUSTER_TENSORBOARD_DIR'], exist_ok=True)\n"
     name = c.python(f"{code}for n, it in enumerate({files}): open({path}, 'wb').write(it)")
     return sum(counts(c, name).values()), c.cli("logs", name)
 
@@ -295,7 +297,7 @@ def reads_bytes(c: Cluster, folder: Path) -> None:
 
     def digest() -> str:
         name = c.python("import time; time.sleep(1)", f"--data=train={folder}")
-        return str(c.record("command", name)["tracking"]["datasets"][0]["digest"])
+        return str(c.record("command", name)["status"]["tracking"]["datasets"][0]["digest"])
 
     first = digest()
     os.utime(next(it for it in folder.rglob("*") if it.is_file()), (1, 1))
@@ -318,7 +320,7 @@ def copies(c: Cluster, sizes: list[int]) -> None:
     for number, count in enumerate(sizes):
         (folder / str(number // 500)).mkdir(parents=True, exist_ok=True)
         (folder / f"{number // 500}/{number}.py").write_text("#" * count)
-    if not (found := provenance(c, folder)).get("source"):
+    if not (found := provenance(c, folder)).get("code"):
         raise Refused(f"not copied: {found}")
 
 

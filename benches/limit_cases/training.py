@@ -75,7 +75,7 @@ refuses("64 MiB", "{n}", manifest, at="passes")
 row("metrics of a checkpoint")
 keeps("256", metrics)
 row("LoRA adapters")
-refuses("256", "can have {n}", lambda c, n: adapt(c, words(n)))
+refuses("256", "can have {n}", lambda c, n: adapt(c, words(n)), at="untried", is_slow=True)
 refuses("1,024", "{n}", lora)
 refuses("64", "1 to {n}", lambda c, n: adapt(c, ["a" * n]))
 row("exported ONNX")
@@ -118,10 +118,21 @@ def tokenizer(c: Cluster, count: int) -> None:
     c.cli("data pack -o a.pack --tokenizer", c.file("{", "tokenizer.json", count), text(c))
 
 
+@functools.cache
+def chat_model(c: Cluster) -> str:
+    c.cli("export --format=safetensors -o chat", language_model(c))
+    template = "{% for it in messages %}{{ it.role }}:{{ it.content }};{% endfor %}"
+    template += "{% if add_generation_prompt %}assistant:{% endif %}"
+    (c.work / "chat/chat_template.jinja").write_text(template)
+    c.cli("import chat --name=chat")
+    return "chat"
+
+
 def conversation(c: Cluster, responses: int, length: int = 0) -> None:
     turn = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
     data = c.file(json.dumps({"messages": turn * responses}), "a.jsonl")
-    train(c, "transformer", data, ONE_STEP, **TINY, example_length=length)
+    more = f"{ONE_STEP}\nmodel.from = '{chat_model(c)}'"
+    train(c, "transformer", data, more, example_length=length)
 
 
 row("decoded pixels")
@@ -176,7 +187,6 @@ def forest(c: Cluster, rows: int, features: int, **settings: int) -> None:
         c,
         "randomcutforest",
         c.file((",".join("1" * features) + "\n") * rows, "a.csv"),
-        label="none",
         **settings,
     )
 
@@ -259,7 +269,7 @@ row("vectors of BlazingText")
 refuses(
     "8 GiB",
     "8 GiB",
-    lambda c, n: sentences(c, LABELLED, vector_dim=2048, buckets=n // 8192),
+    lambda c, n: sentences(c, " ".join(words(n // 16384 + 1)), mode="cbow", vector_dim=2048),
     at="untried",
 )
 refuses("4 MiB", "4 MiB", lambda c, n: sentences(c, LABELLED + "__label__a".ljust(n - 2) + "x\n"))

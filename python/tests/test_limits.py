@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cohort.serving import formats
+from cohort.serving import formats, pipelines
 from cohort.serving.hub.forms import Forms
 
 
@@ -41,12 +41,12 @@ LENGTHS = ["max_length", "min_length", "max_cache_len"]
     ],
 )
 def test_a_request_to_a_model_of_hugging_face(monkeypatch, limit, body, words):
-    monkeypatch.delenv("COHORT_IMAGE", raising=False)
+    monkeypatch.setenv("COHORT_IMAGE", pipelines.IMAGE)
 
     class Reached(Exception):
         pass
 
-    def model(inputs, **parameters):
+    def model(*inputs, **parameters):
         raise Reached
 
     model.task = "zero-shot-classification" if body is pairs else "text-generation"
