@@ -122,7 +122,17 @@ def of_clean(db: Database, found: table.Table, clean: Path) -> str:
         cell, has_zone = f"t{at}", column["type"] == "timestamp" and column.get("zone")
         types[cell] = "VARCHAR" if has_zone else TYPES[column["type"]]
         selected.append(aliased(at, zones.split(cell, zones.OFFSET) if has_zone else [cell]))
-    return db.keep(f"SELECT {', '.join(selected)} FROM {scan(clean, types)}")[0]
+    too_long = Refusal(f"a row has more than {LINE_BYTES_MAX >> 20} MiB: shorten or remove it")
+    try:
+        kept, rows = db.keep(f"SELECT {', '.join(selected)} FROM {scan(clean, types)}")
+    except duckdb.Error as error:
+        if re.search("Maximum line size of|The Parallel CSV Reader", str(error)):
+            raise too_long from None
+        raise
+    # DuckDB silently leaves out a last row that is longer than its buffer.
+    if rows < found.rows and clean.stat().st_size > LINE_BYTES_MAX:
+        raise too_long
+    return kept
 
 
 def trimmed(sql: str) -> str:

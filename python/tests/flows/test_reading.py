@@ -207,3 +207,10 @@ def test_the_index_of_a_data_frame_is_left_out_unless_it_is_used(load):
     assert rows == [(5,), (6,)] and "left out" in frame.notes[-1]
     assert load(None, mentions="drop _c0")[1] == load(None, legacy=True)[1] == [(0, 5), (1, 6)]
     assert load(",a\neast,5\nwest,6\n")[1] == [("east", 5), ("west", 6)]
+
+
+@pytest.mark.parametrize("last", ["", "3,c\n"])
+@pytest.mark.parametrize("length", [2 << 20, 5 << 20])
+def test_a_row_above_the_limit_is_refused_wherever_it_is(load, length, last):
+    with pytest.raises(Refusal, match="a row has more than 2 MiB"):
+        load(f"n,text\n1,a\n2,{'b' * length}\n{last}")
