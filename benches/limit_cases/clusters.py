@@ -10,12 +10,13 @@ from typing import Any
 
 import grpc
 
-from .rig import Cluster, Refused, encode, free_port
+from .rig import SLOTS, Cluster, Refused, encode, free_port
 from .samples import (
     MIB,
     ONE_STEP,
     TINY,
     block,
+    ended,
     flags,
     handler,
     many_files,
@@ -119,12 +120,16 @@ refuses("-1000", "-1000", lambda c, n: c.cli(f"{NOWHERE} --priority={n} true"), 
 
 
 def overtakes(c: Cluster, limit: int) -> None:
-    """Those that wait have no host."""
-    c.each(range(limit), lambda number: waiting(c, number))
-    last = submit(c)
-    c.until(lambda: c.record("command", last)["status"]["phase"] == "running")
-    waiting(c, limit)
-    behind = submit(c)
+    """Those that wait need all slots. A short command fits in while one slot is taken."""
+
+    def short() -> Any:
+        return c.json(f"run -d --name={c.name()} --max-time=10s true")["id"]
+
+    c.cli("run -d --max-time=1h sleep 999")
+    c.each(range(limit), lambda _: submit(c, ranks=SLOTS))
+    ended(c, "command", short())
+    submit(c, ranks=SLOTS)
+    behind = short()
     time.sleep(3)
     assert c.record("command", behind)["status"]["phase"] == "queued"
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from .rig import Cluster, encode
 from .samples import block, endpoint, handler, many_files, submit, training_job, words
-from .table import MOST, fills, holds, keeps, refusal, refuses, row, section, tested, untried
+from .table import MOST, fills, holds, keeps, refusal, refuses, row, section, tested
 
 section("Clusters")
 
@@ -146,13 +146,13 @@ def pending(c: Cluster, limit: int) -> None:
     refusal("audit log", lambda: c.apply("project", {}))
 
 
-def entry(c: Cluster, name: str) -> Any:
-    """What the audit log says about a request that is refused."""
-    c.cli("user add ann --administrator")
-    c.cli("roles on")
-    refusal("401", lambda: c.http("GET", f"/endpoints/{name}/ping", authorization="Bearer x"))
-    search = {"search": {"outcome": "refused", "limit": 1}}
-    return c.until(lambda: c.command("audit", request=search)["entries"])[0]
+def target(c: Cluster, count: int) -> int:
+    uri = f"s3://bucket/{'a' * 100}/".ljust(count, "b")
+    c.http("POST", f"/data/upload?uri={uri}", b"1", **c.browser)
+    found = c.until(
+        lambda: c.command("audit", request={"search": {"text": "a" * 99, "limit": 1}})["entries"]
+    )
+    return len(found[0]["target"].rstrip("…"))
 
 
 def detail(c: Cluster, count: int) -> int:
@@ -164,7 +164,7 @@ def detail(c: Cluster, count: int) -> int:
 row("entries of the audit log")
 holds("200,000", pending, is_slow=True)
 row("a text in such an entry")
-keeps("256", lambda c, n: len(entry(c, "a" * n)["target"].rstrip("…")), config="")
+keeps("256", target)
 keeps("1,024", detail)
 row("refusals that get")
 tested(

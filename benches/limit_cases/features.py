@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from .rig import Cluster, Refused
-from .samples import MIB, block, deploy, endpoint, invoke, size, words
+from .samples import MIB, block, endpoint, invoke, size, words
 from .table import MOST, fills, holds, keeps, refusal, refuses, row, section
 
 section("The feature store")

@@ -1,10 +1,9 @@
 """Serving: requests to language models."""
 
-import json
 from typing import Any
 
 from .rig import Cluster
-from .samples import MIB, deploy, invoke, language_model, size, words
+from .samples import deploy, invoke, language_model, size, words
 from .table import MOST, holds, refusal, refuses, row, section, tested
 
 section("Serving")

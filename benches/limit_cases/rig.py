@@ -6,6 +6,7 @@ import http.client
 import itertools
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -34,6 +35,7 @@ ENVIRONMENT = {
     "AWS_EC2_METADATA_DISABLED": "true",
 }
 SESSION, LOCK = botocore.session.Session(), threading.Lock()
+SLOTS = 64
 ROLE = "arn:aws:iam::000000000000:role/cohort"
 
 
@@ -75,7 +77,7 @@ class Cluster:
         STARTED.append(self)
         threading.Thread(target=self.watch, daemon=True).start()
         (self.folder / "cluster.toml").write_text(config or "")
-        self.start("up", "--port=0", "--slots=64", "--config", self.folder / "cluster.toml")
+        self.start("up", "--port=0", f"--slots={SLOTS}", "--config", self.folder / "cluster.toml")
         try:
             self.connect()
         except BaseException:
@@ -313,5 +315,7 @@ def answer(link: http.client.HTTPConnection) -> str:
     response = link.getresponse()
     text = response.read().decode(errors="replace")
     if response.status >= 400:
-        raise Refused(f"{response.status} {text}")
+        # Of a page of the console, only the message.
+        found = re.findall('role="alert">(.*?)</p>', text)
+        raise Refused(f"{response.status} {found or text}")
     return text

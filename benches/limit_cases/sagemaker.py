@@ -9,9 +9,9 @@ import tarfile
 import time
 from typing import Any
 
-from .rig import ROLE, Cluster, Refused
+from .rig import ROLE, Cluster
 from .samples import MIB, ended, size, train, training_job, words
-from .table import MOST, holds, keeps, refuses, row, section, untried
+from .table import MOST, keeps, refuses, row, section, untried
 
 section("SageMaker's API")
 

@@ -22,7 +22,7 @@ from .samples import (
     words,
     zeros,
 )
-from .table import MOST, holds, refusal, refuses, row, section, tested, times_out, untried
+from .table import MOST, holds, refusal, refuses, row, section, tested, untried
 
 section("Serving")
 BYTES = {"content_type": "application/octet-stream"}

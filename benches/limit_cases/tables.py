@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from .rig import Cluster, Refused
-from .samples import endpoint, size, words
-from .table import MOST, holds, keeps, refuses, row, section, tested, times_out, untried
+from .samples import endpoint, words
+from .table import MOST, holds, keeps, refuses, row, section, tested, untried
 
 section("Flows")
 
@@ -34,7 +34,7 @@ def save(c: Cluster, uri: str, *steps: dict[str, Any], **more: Any) -> str:
 
 
 def classes(c: Cluster, count: int, **step: Any) -> None:
-    flow(c, csv("a", words(count) * 2), step)
+    flow(c, csv("a", words(count) * 5), step)
 
 
 def joined(c: Cluster, count: int) -> None:
@@ -71,8 +71,15 @@ def slow_preview(c: Cluster, seconds: int) -> None:
 JOIN = {"type": "join", "table": "other", "on": ["a"]}
 ENCODE = {"type": "encode", "columns": ["a"]}
 row("steps; the flow")
-refuses("100", MOST, lambda c, n: save(c, "s3://bucket/a", *[{"type": "duplicates"}] * n))
-refuses("64 KiB", "and {n}", lambda c, n: save(c, "s3://bucket/" + "a" * (n - 60)), step=60)
+refuses(
+    "100", MOST, lambda c, n: flow(c, "a\n1\n", *[{"type": "drop", "columns": []}] * n), at="passes"
+)
+refuses(
+    "64 KiB",
+    "and {n}",
+    lambda c, n: flow(c, "a\n1\n", {"type": "sql", "query": "FROM data".ljust(n - 300)}),
+    step=300,
+)
 row("columns, at any step")
 refuses("2,000", "2,000 columns", lambda c, n: flow(c, wide(n)), is_slow=True)
 refuses(
@@ -83,6 +90,7 @@ refuses(
 )
 row("a row of CSV")
 refuses("2 MiB", "2 MiB", lambda c, n: flow(c, csv("a", ["b", "a" * (n - 9)])), step=10)
+refuses("2 MiB", "2 MiB", lambda c, n: flow(c, csv("a", ["b", "a" * 3 * n])), at="untried")
 row("categories of a column")
 refuses("1,000", "more than 1,000", lambda c, n: classes(c, n, **ENCODE))
 refuses(
@@ -155,7 +163,7 @@ row("runs that count")
 refuses("100", "1 to {n}", lambda c, n: monitor(c, f"--alarm-after=1/{n}"))
 row("in the record")
 keeps("20", lambda c, n: len(compare(c, n)["violations"]))
-keeps("200", lambda c, n: len(compare(c, n)["metrics"]))
+keeps("200", lambda c, n: len(compare(c, n)["metrics"]), is_slow=True)
 row("metrics of a run")
 untried("5,000", "it needs a window of captured requests with thousands of columns")
 row("file for cluster monitor labels")

@@ -13,7 +13,6 @@ from .samples import (
     TINY,
     deploy,
     invoke,
-    job_file,
     language_model,
     many_files,
     packed,
@@ -268,7 +267,7 @@ refuses("48 MiB", "at most 48", vocabulary, at="untried")
 row("vectors of BlazingText")
 refuses(
     "8 GiB",
-    "8 GiB",
+    "at most 8:",
     lambda c, n: sentences(c, " ".join(words(n // 16384 + 1)), mode="cbow", vector_dim=2048),
     at="untried",
 )
