@@ -55,13 +55,13 @@ use std::num::NonZeroU32;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use crate::support::{Shell, Step, hello, metrics};
+use crate::support::{Shell, Step, fact, hello, metrics};
 use api::caller::{Caller, Proof};
 use api::ids::{Generation, Name, Step as TrainStep, TaskId};
 use api::job::{BestMode, Determinism, DeviceKind, Elastic, JobSpec, KeepBest, Ranks};
 use api::price::{HostPrice, Market};
 use api::protocol::command::{Apply, Command};
-use api::protocol::events::{CheckpointFact, JobEvent, ModelFact, Slowest, StepMetrics, StepTime};
+use api::protocol::events::{JobEvent, ModelFact, Slowest, StepMetrics, StepTime};
 use api::protocol::session::{
     Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, StopCause,
     TaskEvent, TaskView, WorkerHello, WorkerMessage,
@@ -376,7 +376,9 @@ impl Stage {
                 self.command(&format!("measured {task} {}", Vec::from_iter(metrics).join(" ")));
                 self.command(&format!("exit {task} completed"))
             }
-            "default-experiment" => vec![format!("  created: {}", self.shell.create_default())],
+            "default-experiment" => {
+                vec![format!("  created: {}", self.shell.create_default().is_some())]
+            }
             "goodput" => self.goodput(words.at(1)),
             "timeline" => {
                 let all = self.record(words.at(1)).into_iter();
@@ -1157,17 +1159,6 @@ fn price(words: &Words<'_>) -> HostPrice {
     }
     let price = words.pairs.get("on_demand").map(|text| number(text));
     HostPrice { market: Market::OnDemand, price, on_demand: None }
-}
-
-fn fact(job: &str, generation: Generation, step: u64, digest: &str) -> CheckpointFact {
-    CheckpointFact {
-        step: TrainStep(step),
-        generation,
-        manifest_key: format!("{job}/{step:012}-{generation}.json"),
-        manifest_digest: digest.to_owned(),
-        bytes: 64,
-        metrics: BTreeMap::new(),
-    }
 }
 
 fn cause(words: &Words<'_>) -> ExitCause {

@@ -1,28 +1,26 @@
 //! The shell's part, in a few lines and without a network: decide, commit, apply, then run the
 //! effects, one input at a time, with a tick after every commit. Shared by the golden scripts and
-//! the random histories; also the place where both check what must always hold.
+//! the simulation.
 
 pub mod archive;
+mod workloads;
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use api::ids::{Generation, NodeId, Secret, Step as TrainStep};
-use api::protocol::events::StepMetrics;
+use api::protocol::events::{CheckpointFact, StepMetrics};
 use api::protocol::session::WorkerHello;
-use api::records::{
-    CheckpointRecord, JobRecord, KIND_CHECKPOINT, KIND_JOB, KIND_REPLICAS, Phase, ReplicasRecord,
-};
-use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::records::{KIND_REPLICAS, ReplicasRecord};
+use api::spec::command::CommandSpec;
 use api::units::Span;
-use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::experiment;
 use coordinator_core::{
     Decision, Input, Leader, LeaderOptions, Millis, Outcome, Records, Transaction,
 };
+
+pub use self::workloads::Decoded;
+use self::workloads::Workloads;
 
 pub const LEASE_MS: u64 = 5_000;
 const GRACE_MS: u64 = 10_000;
@@ -31,13 +29,15 @@ const GRACE_MS: u64 = 10_000;
 const TICKS_MAX: usize = 200;
 
 /// What one decision led to.
+#[derive(Default)]
 pub struct Step {
     /// Whether it was a tick that followed a commit.
     pub is_tick: bool,
     pub decision: Decision,
     /// Set when the transaction was applied, or a retry was answered without deciding.
-    #[allow(dead_code, reason = "the random histories do not look at it")]
     pub outcome: Option<Outcome>,
+    /// The workloads that the transaction has written.
+    pub workloads: Vec<Decoded>,
 }
 
 /// A coordinator without sockets.
@@ -48,19 +48,22 @@ pub struct Shell {
     pub log: Vec<Transaction>,
     /// Whether the leader cannot read the archive.
     pub is_behind: bool,
-    /// Whether commands whose processes are ranks take the place of jobs, and must keep their invariants.
-    pub has_programs: bool,
     /// For the next leader.
     pub retention_ms: Option<u64>,
     index: Arc<archive::Index>,
     archiver: archive::Archiver,
     unarchived: Records,
+    workloads: Workloads,
     node: u64,
     requests: u64,
-    phases: BTreeMap<(&'static str, String), (Phase, Generation)>,
-    checkpoints: BTreeMap<String, TrainStep>,
-    /// The jobs as last decoded, with their versions. Decoding takes most of a test's time.
-    decoded: RefCell<BTreeMap<String, (u64, Rc<JobRecord>)>>,
+}
+
+/// The records at one position of the log.
+pub struct Saved {
+    records: Records,
+    unarchived: Records,
+    workloads: Workloads,
+    position: usize,
 }
 
 fn leader(node: u64, records: &Records, now: Millis, retention_ms: Option<u64>) -> Leader {
@@ -81,25 +84,19 @@ impl Shell {
         let (records, now) = (Records::default(), Millis(1_767_225_600_000));
         let leader = leader(1, &records, now, None);
         let index = Arc::<archive::Index>::default();
-        let records = records.with_archive(index.clone());
-        let (log, phases, checkpoints) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        let decoded = RefCell::default();
         Self {
-            records,
+            records: records.with_archive(index.clone()),
             leader,
             now,
-            log,
+            log: Vec::new(),
             is_behind: false,
-            has_programs: false,
             retention_ms: None,
             index,
             archiver: Default::default(),
             unarchived: Records::default(),
+            workloads: Workloads::default(),
             node: 1,
             requests: 0,
-            phases,
-            checkpoints,
-            decoded,
         }
     }
 
@@ -110,14 +107,29 @@ impl Shell {
         self.archiver = Default::default();
     }
 
-    /// What a leader commits first. False if that was done before.
-    pub fn create_default(&mut self) -> bool {
-        let Some(transaction) = experiment::create_default(&self.records, self.now) else {
-            return false;
-        };
-        self.records.apply(self.records.applied() + 1, &transaction);
-        archive::check_same(&self.records, &mut self.unarchived, &transaction);
-        true
+    pub fn save(&self) -> Saved {
+        let (records, unarchived) = (self.records.clone(), self.unarchived.clone());
+        Saved { records, unarchived, workloads: self.workloads.clone(), position: self.log.len() }
+    }
+
+    /// Of the transactions since `saved`, only the first ones were committed. A new leader must follow.
+    pub fn truncate(&mut self, saved: Saved, committed: usize) {
+        let later = self.log.split_off(saved.position);
+        (self.records, self.unarchived) = (saved.records, saved.unarchived);
+        self.workloads = saved.workloads;
+        for transaction in &later[..committed] {
+            self.apply(transaction);
+        }
+    }
+
+    /// What a leader commits first, unless that was done before.
+    pub fn create_default(&mut self) -> Option<Step> {
+        experiment::create_default(&self.records, self.now).map(|it| self.commit(it))
+    }
+
+    /// Records which workers there are, if that has changed.
+    pub fn call_roll(&mut self) -> Option<Step> {
+        self.leader.call_roll(self.now).map(|it| self.commit(it))
     }
 
     /// The next step of the archiver: it writes a segment, has it recorded, and has its records evicted.
@@ -128,8 +140,7 @@ impl Shell {
     /// One input and the ticks that follow it.
     pub fn feed(&mut self, input: Input, request_id: Option<&str>) -> Vec<Step> {
         if let Some(outcome) = request_id.and_then(|id| self.records.outcome(id)) {
-            let outcome = Some(outcome.clone());
-            return vec![Step { is_tick: false, decision: Decision::default(), outcome }];
+            return vec![Step { outcome: Some(outcome.clone()), ..Step::default() }];
         }
         let is_metric = is_metric(&input);
         let is_request = matches!(input, Input::Command { .. });
@@ -153,7 +164,7 @@ impl Shell {
             steps.push(step);
         }
         if steps[0].outcome.is_some() {
-            self.check();
+            self.workloads.check_settled(&self.records);
         }
         steps
     }
@@ -163,62 +174,34 @@ impl Shell {
         let mut decision = self.leader.decide(&self.records, self.now, input);
         self.index.is_down.store(false, Ordering::Relaxed);
         assert_eq!(self.leader.misled(), None, "a lagging index must not end a term");
-        let outcome = decision.transaction.as_mut().map(|transaction| {
-            self.requests += 1;
-            let own = || format!("own-{}", self.requests);
-            transaction.request_id = request_id.map_or_else(own, str::to_owned);
-            let decoded = Transaction::decode(&transaction.encode()).expect("decodes");
-            assert_eq!(decoded, *transaction);
-            let index = self.records.applied() + 1;
-            let outcome = self.records.apply(index, transaction);
-            assert_eq!(
-                outcome,
-                Outcome::Committed,
-                "the leader is the only writer: {transaction:?}"
-            );
-            archive::check_same(&self.records, &mut self.unarchived, transaction);
-            self.log.push(transaction.clone());
-            self.check_phases();
-            outcome
-        });
-        Step { is_tick: false, decision, outcome }
+        let Some(transaction) = &mut decision.transaction else {
+            return Step { decision, ..Step::default() };
+        };
+        self.requests += 1;
+        let own = || format!("own-{}", self.requests);
+        transaction.request_id = request_id.map_or_else(own, str::to_owned);
+        let workloads = self.apply(transaction);
+        Step { is_tick: false, decision, outcome: Some(Outcome::Committed), workloads }
     }
 
-    /// A job, or a command that stands for one.
-    pub fn job(&self, name: &str) -> Option<Rc<JobRecord>> {
-        let kind = if self.has_programs { KIND_COMMAND } else { KIND_JOB };
-        let version = self.records.get(kind, name)?.version;
-        let mut decoded = self.decoded.borrow_mut();
-        if decoded.get(name).is_none_or(|(known, _)| *known != version) {
-            let job = match self.has_programs {
-                true => as_job(self.records.read(kind, name).expect("readable")?.1),
-                false => self.records.read(kind, name).expect("readable")?.1,
-            };
-            decoded.insert(name.to_owned(), (version, Rc::new(job)));
-        }
-        Some(decoded[name].1.clone())
+    fn commit(&mut self, transaction: Transaction) -> Step {
+        let workloads = self.apply(&transaction);
+        let decision = Decision { transaction: Some(transaction), ..Decision::default() };
+        Step { is_tick: false, decision, outcome: Some(Outcome::Committed), workloads }
     }
 
-    /// Whether a task of a worker is a rank of its job's current generation.
-    #[allow(dead_code, reason = "the golden scripts do not ask")]
-    pub fn is_member(&self, worker: &str, task: &api::ids::TaskId) -> bool {
-        let job = self.job(task.workload.as_str());
-        job.is_some_and(|job| {
-            let (name, status) = (&job.id, &job.status);
-            status.gang.iter().any(|place| {
-                place.worker.as_str() == worker && place.task(name, status.generation) == *task
-            })
-        })
+    fn apply(&mut self, transaction: &Transaction) -> Vec<Decoded> {
+        let decoded = Transaction::decode(&transaction.encode()).expect("decodes");
+        assert_eq!(decoded, *transaction);
+        let outcome = self.records.apply(self.records.applied() + 1, transaction);
+        assert_eq!(outcome, Outcome::Committed, "the leader is the only writer: {transaction:?}");
+        archive::check_same(&self.records, &mut self.unarchived, transaction);
+        self.log.push(decoded);
+        self.workloads.follow(&self.records, transaction)
     }
 
     pub fn endpoint(&self, name: &str) -> Option<ReplicasRecord> {
         self.records.read(KIND_REPLICAS, name).expect("readable").map(|(_, endpoint)| endpoint)
-    }
-
-    pub fn jobs(&self) -> Vec<Rc<JobRecord>> {
-        let kind = if self.has_programs { KIND_COMMAND } else { KIND_JOB };
-        let ids: Vec<String> = self.records.list(kind, "").map(|(k, _)| k.id.clone()).collect();
-        ids.iter().filter_map(|id| self.job(id)).collect()
     }
 
     pub fn endpoints(&self) -> Vec<ReplicasRecord> {
@@ -226,98 +209,6 @@ impl Shell {
         let ids: Vec<String> = list.map(|(k, _)| k.id.clone()).collect();
         ids.iter().filter_map(|id| self.endpoint(id)).collect()
     }
-
-    /// The ways a workload may go: a terminal phase is left by a person only, a generation never
-    /// goes back, and no two workloads have one id.
-    fn check_phases(&mut self) {
-        let jobs = self.jobs();
-        let endpoints = self.endpoints();
-        for job in &jobs {
-            let Some(fact) = &job.status.checkpoint else { continue };
-            let id = CheckpointRecord::id(&job.id, fact.step);
-            assert!(self.records.get(KIND_CHECKPOINT, &id).is_some(), "{id} is not recorded");
-            let former = self.checkpoints.insert(job.id.to_string(), fact.step);
-            let is_damaged = |step| {
-                let id = CheckpointRecord::id(&job.id, step);
-                let record = self.records.read::<CheckpointRecord>(KIND_CHECKPOINT, &id);
-                record.expect("readable").is_some_and(|(_, record)| record.damaged.is_some())
-            };
-            let is_newer = former.is_none_or(|former| former <= fact.step || is_damaged(former));
-            assert!(is_newer, "{id} came after {former:?}");
-        }
-        let jobs =
-            jobs.iter().map(|j| (KIND_JOB, j.id.to_string(), j.status.phase, j.status.generation));
-        let endpoints = endpoints
-            .iter()
-            .map(|e| (KIND_REPLICAS, e.id.to_string(), e.status.phase, e.status.generation));
-        let mut ids = BTreeSet::new();
-        for (kind, name, phase, generation) in jobs.chain(endpoints) {
-            let key = (kind, name.clone());
-            if let Some((was, former)) = self.phases.insert(key, (phase, generation)) {
-                assert!(generation >= former, "{kind} {name} went from {former} to {generation}");
-                assert!(
-                    !was.is_terminal() || phase == was || phase == Phase::Queued,
-                    "{kind} {name} went from {was} to {phase}"
-                );
-                let begins = matches!(was, Phase::Queued | Phase::Starting | Phase::Running)
-                    && (phase == Phase::Starting || kind == KIND_REPLICAS);
-                assert!(
-                    generation == former || begins,
-                    "{kind} {name} began {generation} going from {was} to {phase}"
-                );
-            }
-            assert!(ids.insert(name.clone()), "two workloads have the id `{name}`");
-        }
-    }
-
-    /// What must hold once the decisions have settled.
-    fn check(&self) {
-        let goes_on = |it: &ReplicasRecord| {
-            !it.status.phase.is_terminal() && it.status.phase != Phase::Stopping
-        };
-        for replicas in self.endpoints().into_iter().filter(goes_on) {
-            let parent = replicas.parent.expect("replicas have an owner");
-            if parent.kind != "endpoint" {
-                continue;
-            }
-            let found = self.records.read::<EndpointRecord>(&parent.kind, &parent.id);
-            let status = found.expect("readable").expect("it outlives its replicas").1.status;
-            let mut all = status.newest_variants().iter().chain(&status.shadow);
-            let newest = all.find(|it| it.workload == replicas.name);
-            let is_current = newest.is_some_and(|it| it.replicas() == replicas.spec);
-            let is_leaving = status.replaced.contains(&replicas.name) || status.change.is_some();
-            assert!(is_current || is_leaving, "{:?} is not what {status:?} wants", replicas.spec);
-        }
-        let jobs = self.jobs();
-        for job in jobs.iter().filter(|job| job.status.phase.is_active()) {
-            let ranks: Vec<u32> = job.status.gang.iter().map(|place| place.rank.0).collect();
-            // Members that are too few meet once more, to save what they hold.
-            let fewest = match job.status.regroups {
-                0 => job.spec.resources.ranks.min(),
-                _ => 1,
-            };
-            let whole = fewest..=job.spec.resources.ranks.max();
-            assert!(whole.contains(&(ranks.len() as u32)), "placed in part: {:?}", job.status);
-            let expected: Vec<u32> = (0..ranks.len() as u32).collect();
-            assert_eq!(ranks, expected, "ranks are numbered without gaps: {:?}", job.status);
-            let mut workers: Vec<_> = job.status.gang.iter().map(|place| &place.worker).collect();
-            assert!(workers.is_sorted(), "ranks are numbered worker by worker: {:?}", job.status);
-            workers.dedup();
-        }
-        for job in &jobs {
-            let (used, book) = (job.status.cost.total().rank_ms, job.status.goodput.total_ms());
-            assert_eq!(used, book, "what ranks cost and what they did differ: {:?}", job.status);
-        }
-        for job in jobs {
-            assert_eq!(job.status.phase.is_terminal(), job.status.ended_ms.is_some(), "{job:?}");
-        }
-    }
-}
-
-fn as_job(command: api::records::Workload<CommandSpec>) -> JobRecord {
-    let mut spec = api::JobSpec::of_channel("train", "file:///data").expect("a job");
-    spec.resources.ranks = command.spec.ranks;
-    JobRecord::of(command.id, command.name, spec, command.status)
 }
 
 fn is_metric(input: &Input) -> bool {
@@ -344,6 +235,18 @@ fn is_metric(input: &Input) -> bool {
 pub fn metrics(step: TrainStep) -> StepMetrics {
     let (loss, accuracy) = (Some(0.0), Some(0.0));
     StepMetrics { step, last_step: TrainStep(1000), loss, accuracy, ..StepMetrics::default() }
+}
+
+/// A checkpoint without metrics.
+pub fn fact(job: &str, generation: Generation, step: u64, digest: &str) -> CheckpointFact {
+    CheckpointFact {
+        step: TrainStep(step),
+        generation,
+        manifest_key: format!("{job}/{step:012}-{generation}.json"),
+        manifest_digest: digest.to_owned(),
+        bytes: 64,
+        metrics: Default::default(),
+    }
 }
 
 /// The first message of a worker without tasks.

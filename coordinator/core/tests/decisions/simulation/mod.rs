@@ -1,0 +1,115 @@
+//! A simulation of the whole control plane. A seed gives a list of steps (`steps.txt`): requests of every kind, the work
+//! of workers and tasks, and faults. `world` carries them out, and `audit` checks every commit against its own account.
+//! Then the faults end, and everything must come to rest.
+//!
+//! A failure prints its seed and the shortest list of steps that was found to fail in the same way.
+//! `docs/reference/tests.md` lists the variables that choose the seeds, or replay such a list.
+
+mod audit;
+mod dice;
+mod plan;
+mod reach;
+mod shrink;
+mod world;
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use self::plan::Grammar;
+use self::reach::Reach;
+use self::shrink::Failure;
+use self::world::World;
+
+/// Seeds between two lines of progress.
+const SHOWN: u64 = 250;
+/// The most lists that are tried for one failure.
+const TRIES: u64 = 1_000;
+
+#[test]
+fn every_theme_keeps_the_invariants_and_comes_to_rest() {
+    let grammar = Grammar::read();
+    let seeds = 0..grammar.themes();
+    run(&grammar, seeds, 1).check_all_kinds();
+}
+
+#[test]
+fn gangs_keep_the_invariants_in_more_rounds() {
+    let grammar = Grammar::read();
+    let seeds = (0..).filter(|seed| grammar.theme(*seed) == "$gangs").take(100);
+    run(&grammar, seeds, 1).check_gangs();
+}
+
+#[test]
+#[ignore = "benches/simulation.sh runs it"]
+fn many_seeds() {
+    let grammar = Grammar::read();
+    if let Some(path) = std::env::var_os("SIMULATION_STEPS") {
+        let text = std::fs::read_to_string(path).expect("a file with steps");
+        let (story, outcome) = shrink::tell(&plan::parse(&text));
+        println!("{story}");
+        return assert!(outcome.is_ok(), "the steps fail");
+    }
+    let first = number("SIMULATION_FIRST").unwrap_or(0);
+    let seeds = first..first + number("SIMULATION_SEEDS").unwrap_or(10_000);
+    let cores = std::thread::available_parallelism().map_or(1, |it| it.get() as u64);
+    let reach = run(&grammar, seeds, number("SIMULATION_THREADS").unwrap_or(cores));
+    if reach.seeds() >= reach::MANY {
+        reach.check_all_kinds();
+        reach.check_gangs();
+        reach.check_rare();
+    }
+}
+
+#[test]
+fn one_seed_gives_the_same_log_twice_and_its_steps_can_be_read_back() {
+    let steps = Grammar::read().plan(0);
+    let log = |steps| {
+        let mut world = World::new(false);
+        world.play(steps);
+        world.shell.log
+    };
+    let printed: String = steps.iter().map(|step| format!("{step}\n")).collect();
+    assert!(log(&steps) == log(&plan::parse(&printed)));
+}
+
+fn number(variable: &str) -> Option<u64> {
+    let text = std::env::var_os(variable)?;
+    Some(text.to_string_lossy().parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
+}
+
+/// Plays the seeds, and returns what they have reached. Of those that fail in the same way, the first one is shrunk.
+fn run(grammar: &Grammar, seeds: impl Iterator<Item = u64> + Send, threads: u64) -> Reach {
+    let seeds = Mutex::new(seeds);
+    let found = Mutex::new((Reach::default(), BTreeMap::<String, Vec<(u64, Failure)>>::new()));
+    let next = || seeds.lock().expect("not poisoned").next();
+    let work = || {
+        while let Some(seed) = next() {
+            let outcome = shrink::attempt(&grammar.plan(seed));
+            let (reach, failures) = &mut *found.lock().expect("not poisoned");
+            match outcome {
+                Ok(reached) => reach.merge(&reached),
+                Err(failure) => {
+                    println!("seed {seed} ({}) fails: {failure:.300}", grammar.theme(seed));
+                    failures.entry(failure.class()).or_default().push((seed, failure));
+                }
+            }
+            reach.add("seeds", 1);
+            if reach.seeds() % SHOWN == 0 {
+                println!("{} seeds played", reach.seeds());
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+    let (reach, failures) = found.into_inner().expect("not poisoned");
+    println!("{reach}");
+    for (seed, failure) in failures.values().filter_map(|all| all.iter().min_by_key(|it| it.0)) {
+        let tries = number("SIMULATION_TRIES").unwrap_or(TRIES);
+        if tries > 0 {
+            let steps = shrink::shrink(grammar.plan(*seed), failure, tries);
+            println!("# seed {seed}, in {} steps\n{}", steps.len(), shrink::tell(&steps).0);
+        }
+    }
+    let failed: Vec<u64> = failures.values().flatten().map(|(seed, _)| *seed).collect();
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    reach
+}
