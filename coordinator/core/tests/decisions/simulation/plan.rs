@@ -38,8 +38,10 @@ pub struct Grammar(BTreeMap<String, Vec<String>>);
 
 impl Grammar {
     pub fn read() -> Self {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let text = std::fs::read_to_string(root.join("tests/decisions/simulation/steps.txt"));
+        let root = std::env::var_os("CARGO_MANIFEST_DIR");
+        let root = root.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+        let text =
+            std::fs::read_to_string(Path::new(&root).join("tests/decisions/simulation/steps.txt"));
         let mut rules = BTreeMap::<String, Vec<String>>::new();
         for line in lines(&text.expect("the grammar").replace("\\\n", "")) {
             let (head, body) = line.split_once(" =").unwrap_or_else(|| panic!("no rule: {line}"));
@@ -61,19 +63,20 @@ impl Grammar {
 
     pub fn plan(&self, seed: u64) -> Vec<Step> {
         let (mut dice, mut text) = (Dice::new(seed), String::new());
-        self.expand(self.theme(seed), &mut dice, &mut text);
+        self.expand(self.theme(seed), seed / self.themes(), &mut dice, &mut text);
         let steps = text.split(';').map(str::trim).filter(|text| !text.is_empty());
         steps.map(|text| Step { dice: dice.below(1_000), text: text.to_owned() }).collect()
     }
 
-    fn expand(&self, mut text: &str, dice: &mut Dice, out: &mut String) {
+    /// `turn`: how many earlier seeds have this theme.
+    fn expand(&self, mut text: &str, turn: u64, dice: &mut Dice, out: &mut String) {
         while let Some(at) = text.find(['$', '<']) {
             out.push_str(&text[..at]);
             let rest = &text[at + 1..];
             if text[at..].starts_with('<') {
                 let (choices, after) = rest.split_once('>').expect("a choice ends with `>`");
                 let choices: Vec<&str> = choices.split('|').collect();
-                self.expand(choices[dice.below(choices.len() as u64) as usize], dice, out);
+                self.expand(choices[dice.below(choices.len() as u64) as usize], turn, dice, out);
                 text = after;
                 continue;
             }
@@ -85,7 +88,9 @@ impl Grammar {
             let choices = self.0.get(name).unwrap_or_else(|| panic!("no rule `{name}`"));
             for time in 0..times.parse::<u32>().expect("a number") {
                 out.extend((time > 0).then_some(';'));
-                self.expand(&choices[dice.below(choices.len() as u64) as usize], dice, out);
+                let all = choices.len() as u64;
+                let chosen = if name.starts_with("fixed-") { turn % all } else { dice.below(all) };
+                self.expand(&choices[chosen as usize], turn, dice, out);
             }
             text = after;
         }

@@ -113,7 +113,7 @@ impl World {
             "join" => self.add_worker(worker()),
             "attach" => self.attach(worker()),
             "detach" => self.detach(worker()),
-            "cut" => drop(self.cut(worker())),
+            "cut" => _ = self.cut(worker()),
             "die" => self.die(worker()),
             "restart" => self.restart(worker()),
             "leave" => self.leave(worker()),

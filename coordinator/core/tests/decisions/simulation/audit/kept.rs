@@ -94,7 +94,16 @@ impl Audit {
         let is_over = match key.kind.as_str() {
             // `once.rs` checks what has become of it.
             "event" => true,
-            "endpoint" => desired == Desired::Stopped,
+            "endpoint" => {
+                let host = it.record.spec["component"]["host"].as_str();
+                let host = host.map(|id| self.book.get(&RecordKey::new("endpoint", id)));
+                let has_lost_host = host.is_some_and(|host| {
+                    host.is_none_or(|host| {
+                        host.born > it.born || host.record.desired != Desired::Running
+                    })
+                });
+                desired == Desired::Stopped || has_lost_host
+            }
             "invitation" => it.record.spec["expires_ms"].as_u64() <= Some(commit.now.0),
             // With its user or its project.
             "key" => matches!(commit.request, Some((Command::Delete { .. }, _))),

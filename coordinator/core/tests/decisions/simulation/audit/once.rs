@@ -74,7 +74,14 @@ impl Audit {
                 let event = commit.removed().find(|it| it.is_child_of(&parent.key));
                 format!("the run for {}", event.expect("a run takes its event").key)
             }
-            ("monitor", _) => format!("the window to {}", new.record.spec["window"]["time_ms"]),
+            ("monitor", _) => {
+                let is_running = |it: &&Known| it.key.kind == key.kind && !it.has_ended;
+                let running = self.book.children(&parent.key).filter(is_running).count();
+                assert!(running <= 1, "a second analysis at once: `{key}`");
+                // A user can ask for the same time again.
+                let time = new.record.spec["window"]["time_ms"].as_u64()?;
+                format!("the window to {time} in revision {}", parent.record.revision)
+            }
             ("labeling", _) => match new.workload.as_ref().map(|it| &it.spec) {
                 Some(Spec::Command(command)) if command.app => "the editor".into(),
                 _ => "the check".into(),
@@ -172,7 +179,10 @@ impl Audit {
         let events = || commit.removed().filter(|it| it.is_child_of(key) && it.key.kind == "event");
         let counted = more("runs") + more("overlapped") + more("refused");
         assert_eq!(events().count() as u64, counted, "the events of `{key}`");
-        let runs = match after.record.spec["target"]["webhook"].is_null() {
+        let starts = after.record.spec["target"]["webhook"].is_null();
+        // That takes more attempts than a simulation has steps.
+        assert!(starts || more("refused") == 0, "a delivery is given up: `{key}`");
+        let runs = match starts {
             true => children().filter(|it| it.key.kind != "event").count(),
             false => events().filter(|it| self.facts.delivered.contains_key(&it.key.id)).count(),
         };

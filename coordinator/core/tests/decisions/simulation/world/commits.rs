@@ -128,7 +128,9 @@ impl World {
             self.reach.add("lost transactions", lost);
             self.shell.truncate(saved, committed);
         }
-        self.worker_names().into_iter().for_each(|name| drop(self.cut(name)));
+        for name in self.worker_names() {
+            self.cut(name);
+        }
         self.tasks.forget_all();
         self.store.searches.clear();
         self.store.diagnoses.clear();

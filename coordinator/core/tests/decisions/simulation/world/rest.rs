@@ -17,7 +17,7 @@ const ROUNDS_BESIDE_ENDPOINTS: u32 = 20;
 const ROUND_MS_MAX: u64 = 60_000;
 
 /// The kinds whose records go on until they are stopped. Those of any other kind must end.
-const STANDING: [&str; 11] = [
+const STANDING: [&str; 13] = [
     "replicas",
     "endpoint",
     "schedule",
@@ -29,6 +29,8 @@ const STANDING: [&str; 11] = [
     "image",
     "run",
     "logged-model",
+    "experiment",
+    "model-group",
 ];
 /// The kinds of rights, which never end, and which the last step does not delete.
 const OF_RIGHTS: [&str; 8] =
@@ -166,7 +168,8 @@ impl World {
             }
             ("trigger", _) => {
                 let looks = !it.record.spec["source"]["objects"].is_null();
-                let is_behind = looks && status["seen"] != self.tasks.objects.to_string();
+                let seen = status["seen"].as_str().and_then(|it| it.parse().ok());
+                let is_behind = looks && seen != Some(self.tasks.objects);
                 ("it waits for runs, or misses objects", has("running") || is_behind)
             }
             _ if STANDING.contains(&kind) || OF_RIGHTS.contains(&kind) => return None,

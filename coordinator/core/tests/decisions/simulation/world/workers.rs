@@ -237,7 +237,7 @@ impl World {
         self.reach.note("drains", drains);
         match drains {
             true => self.stop_processes(name),
-            false => drop(self.say(name, WorkerMessage::Staying)),
+            false => _ = self.say(name, WorkerMessage::Staying),
         }
     }
 
