@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# Plays many seeds of the simulation of the control plane on all cores, in a release build. It fails if a seed does.
+#   benches/simulation.sh [SEEDS [FIRST]]    by default, 10,000 seeds from 0
+#   benches/simulation.sh FILE               replays the steps that a failure has printed
+set -euo pipefail
+if [[ -f ${1:-} ]]; then
+    SIMULATION_STEPS=$(realpath "$1")
+    export SIMULATION_STEPS
+else
+    export SIMULATION_SEEDS=${1:-10000} SIMULATION_FIRST=${2:-0}
+fi
+cd "$(dirname "$0")/.."
+cargo test --release --locked -p cohort-coordinator-core --test decisions simulation::many_seeds -- --ignored --nocapture || exit 1
