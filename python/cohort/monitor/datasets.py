@@ -114,7 +114,9 @@ def read(job: Job, source: Path, form: Format, **options: Any) -> Table:
         return read_nested(job, files, options)
     check_width(len(found.names))
     table = (
-        of_parquet(job, found.direct, found.names) if found.direct else db.load(clean, found.names)
+        of_parquet(job, found.direct, found.names)
+        if found.direct
+        else db.load(clean, found.names, found.rows)
     )
     if reader.is_json(files[0]) and any(
         payloads.is_nested(it) for row in db.rows(db.first(table, GLANCE_ROWS)) for it in row
@@ -225,7 +227,9 @@ def again(
     columns = [it | {"name": name, "doubt": own_words(it["doubt"])} for it, name in pairs]
     layout = {"has_header": table.is_named, "columns": columns}
     loaded = replace(
-        db.load(clean, names).only(table.columns), is_named=table.is_named, layout=layout
+        db.load(clean, names, found.rows).only(table.columns),
+        is_named=table.is_named,
+        layout=layout,
     )
     return loaded, [own_words(it) for it in found.notes]
 

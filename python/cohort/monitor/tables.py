@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import duckdb
 
+from ..files import Refusal
+
 if TYPE_CHECKING:
     from typing_extensions import Self
 
@@ -149,8 +151,8 @@ class Database:
         file.unlink()
         return table
 
-    def load(self, file: Path, names: Sequence[str]) -> Table:
-        """Takes a file that the reader has written."""
+    def load(self, file: Path, names: Sequence[str], rows: int) -> Table:
+        """Takes a file to which the reader has written so many rows."""
         if not names or not file.stat().st_size:
             return Table("(SELECT 1 WHERE false)", {}, 0)
         table = self.store(
@@ -159,6 +161,9 @@ class Database:
             f"buffer_size = {1 << 23}, hive_partitioning = false)",
             names,
         )
+        # DuckDB silently leaves out a last row that is much longer than its buffer.
+        if table.rows < rows and file.stat().st_size > 1 << 23:
+            raise Refusal("a row has more than 8 MiB: shorten or remove it")
         file.unlink()
         return table
 

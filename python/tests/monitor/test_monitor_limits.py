@@ -1,6 +1,10 @@
 """Limits of docs/reference/limits.md that only an analysis's own settings reach."""
 
+import pytest
+
+from cohort.files import Refusal
 from cohort.monitor import analyzer, clarify
+from cohort.monitor.tables import Database
 
 
 def test_classes(work):
@@ -35,3 +39,10 @@ def test_rows_of_a_baseline(work, server):
     server.model = lambda body: "\n".join("0.5" for _ in body.split())
     result = work.run(clarify, work.csv({"a": [1, 2], "b": [3, 4]}), **settings)
     assert result.code == 1 and "more than 1,000 rows" in result.message
+
+
+def test_a_long_last_row_is_not_left_out(tmp_path):
+    file = tmp_path / "clean.csv"
+    file.write_text(f"1,a\n2,{'b' * (20 << 20)}\n")
+    with Database(tmp_path) as db, pytest.raises(Refusal, match="more than 8 MiB"):
+        db.load(file, ["n", "text"], 2)
