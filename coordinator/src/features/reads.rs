@@ -27,6 +27,8 @@ const SMALL_IDS: usize = 32;
 const QUEUES_MAX: usize = 64;
 /// A queue ends after so long without a read.
 const IDLE: Duration = Duration::from_secs(1);
+/// Turns of the runtime in which another read can arrive. A timer would wait for a whole millisecond.
+const YIELDS: usize = 3;
 
 /// A group, and the features that are read. A group that is still loading delays no other.
 type Wanted = (String, Vec<String>);
@@ -41,11 +43,6 @@ pub(super) struct Reads {
     pub(super) forwarder: Forwarder,
     /// Each has a task that sends its reads.
     queues: Mutex<HashMap<Wanted, mpsc::Sender<Read>>>,
-}
-
-fn knob(name: &str, usual: u32) -> u32 {
-    let text = std::fs::read_to_string(std::env::var("COHORT_TRY").unwrap_or_default() + name);
-    text.ok().and_then(|it| it.trim().parse().ok()).unwrap_or(usual)
 }
 
 impl Reads {
@@ -80,7 +77,6 @@ impl Reads {
     /// Sends one read after another.
     async fn send(self: Arc<Self>, wanted: Wanted, mut waiting: mpsc::Receiver<Read>) {
         let (mut link, group, forwarder) = (Link::default(), wanted.0.as_str(), &self.forwarder);
-        let (yields, is_unary) = (knob("cohort-yields", 1), knob("cohort-unary", 0) == 1);
         loop {
             let Ok(Some(first)) = timeout(IDLE, waiting.recv()).await else {
                 let mut queues = lock(&self.queues);
@@ -90,11 +86,10 @@ impl Reads {
                 }
                 continue;
             };
-            let reads = gather(first, &mut waiting, yields).await;
+            let reads = gather(first, &mut waiting).await;
             let ids = reads.iter().flat_map(|read| read.ids.iter().cloned()).collect();
             let request = tonic::Request::new(Request::Read { ids, features: wanted.1.clone() });
             let here = |leadership, request| super::answer(leadership, group, request);
-            link.has_no_streams |= is_unary;
             let link = &mut link;
             let there = move |rpc, request: tonic::Request<Request>| async move {
                 link.follow(forwarder.raft.status().leader);
@@ -115,10 +110,10 @@ impl Reads {
 }
 
 /// The reads that wait, and those whose requests have already arrived.
-async fn gather(first: Read, waiting: &mut mpsc::Receiver<Read>, yields: u32) -> Vec<Read> {
+async fn gather(first: Read, waiting: &mut mpsc::Receiver<Read>) -> Vec<Read> {
     let (mut ids, mut reads) = (first.ids.len(), vec![first]);
     while ids + SMALL_IDS <= READ_IDS_MAX {
-        for _ in 0..yields {
+        for _ in 0..YIELDS {
             if waiting.is_empty() {
                 tokio::task::yield_now().await;
             }
