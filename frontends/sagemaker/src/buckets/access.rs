@@ -19,8 +19,6 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use store::buckets::{default_uri, folder_of, in_store};
 use store::{Buckets, Credential, STORE_BUCKET};
 
-use super::forward::length_of;
-use super::front::XML_BYTES_MAX;
 use super::objects::failed;
 use super::{layout, split};
 use crate::context::Api;
@@ -29,6 +27,8 @@ use crate::{jumpstart, keys};
 
 /// Why a request is refused before its caller is known.
 pub(super) const WRONG_KEY: &str = "the access key or the signature is wrong";
+/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
+pub(super) const XML_BYTES_MAX: usize = 4 << 20;
 pub(super) const COPY_SOURCE: &str = "x-amz-copy-source";
 /// Operations after which nobody sees a change.
 const PREPARATIONS: [&str; 4] =
@@ -359,9 +359,10 @@ impl S3Access for Access {
             uri: cx.uri(),
             headers: cx.headers(),
         };
+        let length = asked.headers.get("content-length").and_then(|it| it.to_str().ok());
         // s3s would answer with an internal error, which clients repeat.
         if matches!(asked.operation, "DeleteObjects" | "CompleteMultipartUpload")
-            && length_of(asked.headers) > Some(XML_BYTES_MAX as u64)
+            && length.and_then(|it| it.parse::<usize>().ok()) > Some(XML_BYTES_MAX)
         {
             return Err(s3_error!(
                 MaxMessageLengthExceeded,

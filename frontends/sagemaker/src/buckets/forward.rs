@@ -101,7 +101,7 @@ fn passed(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// The size of a body. Over TLS, AWS's clients send it in chunks, and without `Content-Length`.
-pub(super) fn length_of(headers: &HeaderMap) -> Option<u64> {
+fn length_of(headers: &HeaderMap) -> Option<u64> {
     let found = headers.get(header::CONTENT_LENGTH);
     found.or_else(|| headers.get("x-amz-decoded-content-length"))?.to_str().ok()?.parse().ok()
 }

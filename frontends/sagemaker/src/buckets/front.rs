@@ -15,7 +15,7 @@ use s3s::{S3Result, s3_error};
 use store::{Buckets, SigningKeys};
 use tracing::Instrument;
 
-use super::access::{Access, Visit, WRONG_KEY, is_for_store};
+use super::access::{Access, Visit, WRONG_KEY, XML_BYTES_MAX, is_for_store};
 use super::built_in::{self, BuiltIn};
 use super::forward::Forward;
 use super::objects::Objects;
@@ -25,9 +25,6 @@ use crate::context::Api;
 use crate::error::{ApiError, Result};
 use crate::keys;
 use crate::signature::Scope;
-
-/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
-pub(super) const XML_BYTES_MAX: usize = 4 << 20;
 
 /// All of S3; cheap to clone.
 #[derive(Clone)]
