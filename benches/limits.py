@@ -36,7 +36,7 @@ def attempt(case: Case, cluster: rig.Cluster, patience: float) -> bool:
         try:
             running.result(case.seconds * patience + case.number * case.waits)
             cluster.command("workers")
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             frames = traceback.extract_tb(error.__traceback__)
             places = [it for it in frames if "limit_cases" in it.filename]
             path = " ".join(f"{Path(it.filename).name}:{it.lineno}" for it in places)

@@ -84,7 +84,12 @@ def workers(c: Cluster, limit: int) -> None:
     async def attach(channel: Any, number: int) -> Any:
         call = channel.stream_stream("/cohort.v1.WorkerSession/Attach")
         session = call(metadata=[("cohort-token", c.token)])
-        hello = {"message": "hello", "cluster_id": "cohort", "token": c.token, "version": version}
+        hello: dict[str, Any] = {
+            "message": "hello",
+            "cluster_id": "cohort",
+            "token": c.token,
+            "version": version,
+        }
         hello |= {"name": f"x{number}", "host": "h", "slots": 1, "incarnation": 1, "tasks": []}
         try:
             await session.write(encode((2, json.dumps(hello).encode())))
@@ -428,9 +433,9 @@ def watch(c: Cluster, limit: int) -> None:
     first = change(-1)
     c.each(range(limit - 1), change)
     request = encode((1, b"project"), (3, first))
-    c.rpc("Changes", request)
+    c.call("Changes", request)
     c.each(range(limit, limit + 2), change)
-    refusal("list", lambda: c.rpc("Changes", request))
+    refusal("list", lambda: c.call("Changes", request))
 
 
 row("changes that a watch")

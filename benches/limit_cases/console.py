@@ -160,7 +160,7 @@ section("Notebooks")
 
 
 def result(c: Cluster, count: int) -> None:
-    cell = {
+    cell: Any = {
         "cell_type": "code",
         "source": f"from IPython.display import HTML; HTML('x' * {count})",
         "metadata": {},

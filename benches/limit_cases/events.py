@@ -176,7 +176,7 @@ tested(
 
 def search(c: Cluster, patterns: list[str]) -> None:
     name = c.python("print('a' * 9)")
-    c.rpc("Logs", encode((1, name.encode()), *((12, it.encode()) for it in patterns)))
+    c.call("Logs", encode((1, name.encode()), *((12, it.encode()) for it in patterns)))
 
 
 def long_line(c: Cluster, limit: int) -> None:

@@ -98,7 +98,7 @@ def forgets(c: Cluster, before: Any, after: Any) -> None:
         c.http("POST", f"/features/{name}/flush")
         return not put(c, name, record(), key="first")["historic"]
 
-    put(c, name := group(c), record(), key="first")
+    put(c, name := group(c, offline="s3://bucket/offline"), record(), key="first")
     put(c, name, record(at="2025-01-01T00:00:00Z"))
     before(name)
     assert is_known()

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import botocore.config
 import botocore.session
 import grpc
+import rpc
 
 T = TypeVar("T")
 Body = bytes | Iterable[bytes] | dict[str, Any] | None
@@ -44,17 +45,7 @@ class Refused(Exception):
 
 
 def encode(*fields: tuple[int, bytes | int]) -> bytes:
-    """A message of Protocol Buffers."""
-
-    def number(value: int) -> bytes:
-        return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + number(value >> 7)
-
-    return b"".join(
-        number(tag * 8) + number(it)
-        if isinstance(it, int)
-        else number(tag * 8 + 2) + number(len(it)) + it
-        for tag, it in fields
-    )
+    return b"".join(rpc.field(*it) for it in fields)
 
 
 def free_port() -> int:
@@ -95,14 +86,8 @@ class Cluster:
 
     def target(self) -> tuple[str, Any, list[tuple[str, Any]]]:
         """The arguments for a channel of gRPC."""
-        files = [Path(self.access["tls"][it]).read_bytes() for it in ("ca", "key", "certificate")]
-        options = [
-            ("grpc.ssl_target_name_override", "cohort"),
-            ("grpc.enable_http_proxy", 0),
-            ("grpc.use_local_subchannel_pool", 1),
-            ("grpc.max_receive_message_length", -1),
-        ]
-        return self.access["coordinators"][0], grpc.ssl_channel_credentials(*files), options
+        files = [Path(self.access["tls"][it]) for it in ("ca", "key", "certificate")]
+        return self.access["coordinators"][0], rpc.credentials(files), rpc.OPTIONS
 
     def start(self, *words: object, log: Any = None, **more: Any) -> subprocess.Popen[bytes]:
         assert not self.is_closed
@@ -219,7 +204,7 @@ class Cluster:
         self.cli("run --name", name, *options, "--", sys.executable, script, cwd=script.parent)
         return name
 
-    def rpc(self, method: str, request: bytes) -> bytes:
+    def call(self, method: str, request: bytes) -> bytes:
         """The first answer."""
         call = self.channel.unary_stream(f"/cohort.v1.Cluster/{method}")
         try:
@@ -230,11 +215,10 @@ class Cluster:
     def command(self, command: str, /, **fields: Any) -> Any:
         """A command of the protocol."""
         document = json.dumps({"command": command, **fields}, separators=(",", ":")).encode()
-        reply = self.rpc(
+        reply = self.call(
             "Execute", encode((1, uuid.uuid4().hex.encode()), (2, document), (3, b"ann"))
         )
-        start = next(at for at in range(1, 9) if reply[at] < 128) + 1
-        return json.JSONDecoder().raw_decode(reply[start:].decode(errors="replace"))[0]
+        return json.loads(rpc.bytes_of(reply, 1))
 
     def apply(self, kind: str, spec: Any, name: str = "") -> str:
         self.command("apply", kind=kind, name=(name := name or self.name()), spec=spec)
@@ -267,7 +251,7 @@ class Cluster:
         return str(self.mlflow("runs/create", experiment_id="0")["run"]["info"]["run_id"])
 
     @functools.cached_property
-    def browser(self) -> dict[str, str]:
+    def browser(self) -> dict[str, Any]:
         """The headers of a browser that is signed in."""
         link = urllib.parse.urlsplit(self.json("console --print")["link"])
         cookie = self.send("GET", f"{link.path}?{link.query}").getresponse().headers["set-cookie"]

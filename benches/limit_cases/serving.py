@@ -192,7 +192,7 @@ def connections(c: Cluster, limit: int) -> None:
             return not peer.recv(1, socket.MSG_DONTWAIT)
         return False
 
-    links = []
+    links: list[Any] = []
     for _ in range(limit + 1):
         assert not any(is_closed(it.sock) for it in links[:1])
         answer(link := c.send("GET", "/ping"))

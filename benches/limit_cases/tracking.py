@@ -145,7 +145,7 @@ keeps("256", last_values)
 
 def log(c: Cluster, run: str, metrics: list[str]) -> None:
     sent = [(2, encode((1, it.encode()), (3, 1))) for it in metrics]
-    if reply := c.rpc("LogPoints", encode((1, encode((1, run.encode()), *sent)))):
+    if reply := c.call("LogPoints", encode((1, encode((1, run.encode()), *sent)))):
         raise Refused(reply.decode(errors="replace"))
 
 
@@ -167,7 +167,7 @@ def batches(c: Cluster, run: str, count: int) -> None:
     for number in range(count):
         while True:
             try:
-                assert not c.rpc(
+                assert not c.call(
                     "LogPoints", request.replace(mark, encode((3, (1 << 40) + number)))
                 )
                 break

@@ -181,7 +181,7 @@ def wide(algorithm: str, setting: str, **more: Any) -> Any:
     )
 
 
-def forest(c: Cluster, rows: int, features: int, **settings: int) -> None:
+def forest(c: Cluster, rows: int, features: int, **settings: Any) -> None:
     train(
         c,
         "randomcutforest",
@@ -192,7 +192,12 @@ def forest(c: Cluster, rows: int, features: int, **settings: int) -> None:
 
 def deepar(c: Cluster, length: int = 1, **settings: Any) -> str:
     series = json.dumps({"start": "2024-01-01", "target": [1, 2] * 1100, "cat": [0]})
-    usual = {"time_freq": "H", "epochs": 1, "num_batches_per_epoch": 1, "mini_batch_size": 1}
+    usual: dict[str, Any] = {
+        "time_freq": "H",
+        "epochs": 1,
+        "num_batches_per_epoch": 1,
+        "mini_batch_size": 1,
+    }
     usual |= {"num_cells": 1, "num_layers": 1, "context_length": 1, "prediction_length": length}
     return train(c, "forecasting-deepar", c.file(series, "a.json"), **usual | settings)
 
@@ -239,7 +244,7 @@ refuses(
 
 
 def sentences(c: Cluster, content: str, **settings: Any) -> str:
-    usual = {"epochs": 1, "vector_dim": 1, "min_count": 0, "buckets": 1}
+    usual: dict[str, Any] = {"epochs": 1, "vector_dim": 1, "min_count": 0, "buckets": 1}
     return train(c, "blazingtext", c.file(content, "a.txt"), **usual | settings)
 
 
