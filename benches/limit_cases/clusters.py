@@ -369,7 +369,7 @@ holds("1 MiB", checkpoints, is_slow=True, config="coordinator.archive_after = '1
 
 
 def page(c: Cluster, count: int, filler: int) -> Any:
-    c.each(range(count), lambda _: c.apply("flow", {"file": {"source": {"uri": "x" * filler}}}))
+    c.each(range(count), lambda _: c.apply("flow", {"file": {"source": {"uri": "x" * filler}}}), 4)
     assert len(c.cli("--json get flow").splitlines()) == count
     return c.command("query", kinds=["flow"], limit=count)["records"]
 

@@ -119,7 +119,7 @@ holds("15 minutes", attempt_ends, config=provider())
 
 def key(c: Cluster, seconds: int) -> None:
     c.cli("user add", user := c.name(), "--role=default=member")
-    own = c.json("key create --user", user)["key"]
+    own = c.json("key create --expires=365d --user", user)["key"]
     c.cli("user add", c.name(), "--administrator")
     c.cli("roles on")
     form = {"content_type": "application/x-www-form-urlencoded", **c.browser}

@@ -60,7 +60,8 @@ class Cluster:
         self.program, self.folder = program, Path(tempfile.mkdtemp(prefix="cohort-limits."))
         self.work, self.store = self.folder / "work", self.folder / "cluster/store"
         self.work.mkdir()
-        self.environment = ENVIRONMENT | {"COHORT_DIR": str(self.folder / "cluster")}
+        own = {"COHORT_DIR": str(self.folder / "cluster"), "TMPDIR": str(self.folder)}
+        self.environment = ENVIRONMENT | own
         self.processes: list[subprocess.Popen[bytes]] = []
         self.cap, self.peak, self.excess, self.is_closed = 1 << 30, 0, "", False
         self.numbers = itertools.count()
@@ -90,7 +91,7 @@ class Cluster:
         return self.access["coordinators"][0], rpc.credentials(files), rpc.OPTIONS
 
     def start(self, *words: object, log: Any = None, **more: Any) -> subprocess.Popen[bytes]:
-        assert not self.is_closed
+        assert not self.is_closed and not ABORTED.is_set()
         with open(self.folder / "log", "ab") as shared:
             process = subprocess.Popen(
                 [self.program, *map(str, words)],
@@ -140,8 +141,6 @@ class Cluster:
             time.sleep(0.2)
 
     def close(self) -> None:
-        if self.is_closed:
-            return
         self.is_closed = True
         # Stopped first, so that nothing is started again.
         for number in (signal.SIGSTOP, signal.SIGSTOP, signal.SIGKILL):
@@ -282,11 +281,14 @@ class Cluster:
 
 
 STARTED: list[Cluster] = []
+ABORTED = threading.Event()
 
 
 def abort(*_: object) -> None:
+    ABORTED.set()
     for cluster in STARTED:
-        cluster.close()
+        if cluster.folder.exists():
+            cluster.close()
     os._exit(1)
 
 

@@ -109,8 +109,8 @@ def labels(c: Cluster, names: list[str]) -> None:
 
 
 def long_table(c: Cluster, count: int) -> None:
-    blanks = packed(b"label,p0\n" + b"a,1\nb,2\n" * 99_999, b" " * (MIB - 1) + b"\n", count // MIB)
-    check(c, c.file(blanks, "a.csv.gz"))
+    rows = b'{"label": "a", "pixels": [1]}\n' * 9999
+    check(c, c.file(packed(rows, b" " * (MIB - 1) + b"\n", count // MIB), "a.jsonl.gz"))
 
 
 def tokenizer(c: Cluster, count: int) -> None:
@@ -156,7 +156,7 @@ refuses(
     at="passes",
     step=32768,
 )
-row("CSV file")
+row("file of JSON lines")
 refuses("16 GiB", "longer than {n}", long_table, at="untried", is_slow=True)
 row("classes")
 refuses("65,536", "more than {n} labels", lambda c, n: labels(c, words(n)))

@@ -24,7 +24,7 @@ pub(crate) const PICTURE_FILE_BYTES_MAX: u64 = 64 << 20;
 /// Longest line of a CSV file: the most values of an image at 16 characters each.
 pub(crate) const LINE_BYTES_MAX: usize = IMAGE_VALUES_MAX * 16;
 
-/// Most bytes of CSV text in one file, decompressed: four characters per byte of the channel.
+/// Most bytes of JSON lines in one file, decompressed: four characters per byte of the channel.
 pub(crate) const TABLE_BYTES_MAX: u64 = 4 * CHANNEL_BYTES_MAX;
 
 /// Most classes, far more than any labelled set has. It refuses a table whose label column is wrong
