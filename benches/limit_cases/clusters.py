@@ -130,6 +130,7 @@ def overtakes(c: Cluster, limit: int) -> None:
     def short() -> Any:
         return c.json(f"run -d --name={c.name()} --max-time=10s true")["id"]
 
+    c.cli("project set default --weight=2")
     c.cli("run -d --max-time=1h sleep 999")
     c.each(range(limit), lambda _: submit(c, ranks=SLOTS))
     ended(c, "command", short())

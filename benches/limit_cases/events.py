@@ -149,10 +149,8 @@ def pending(c: Cluster, limit: int) -> None:
 def target(c: Cluster, count: int) -> int:
     uri = f"s3://bucket/{'a' * 100}/".ljust(count, "b")
     c.http("POST", f"/data/upload?uri={uri}", b"1", **c.browser)
-    found = c.until(
-        lambda: c.command("audit", request={"search": {"text": "a" * 99, "limit": 1}})["entries"]
-    )
-    return len(found[0]["target"].rstrip("…"))
+    found = c.until(lambda: c.cli("--json audit -n 1", "a" * 99).strip())
+    return len(json.loads(found)["target"].rstrip("…"))
 
 
 def detail(c: Cluster, count: int) -> int:
