@@ -1,5 +1,6 @@
 //! Why each workload waits. Only the reasons of the first ones are recorded, because there may be thousands.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use api::queue::{Cause, QueueView, Share, Waiting};
@@ -21,7 +22,8 @@ impl Leader {
     /// The queue, and what the projects use.
     pub fn queue(&self, now: Millis) -> QueueView {
         let usage = self.usage_for_queue();
-        let mut cycle = Cycle::new(self, usage);
+        // Many pages of the console ask, and mostly nothing waits.
+        let mut cycle = LazyCell::new(|| Cycle::new(self, usage));
         let mut waiting = Vec::new();
         let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
             let Asks { cpus, memory, gpus, hosts, .. } = workload.asks();
