@@ -184,6 +184,12 @@ impl Sources<'_> {
         Ok(experiment.is_some_and(|(_, cell)| discarded.ids.contains(&cell.key.written())))
     }
 
+    fn version(&self, Place { kind, id, .. }: &Place) -> Result<u64> {
+        let is_live = self.records.get_live(kind, id).is_some();
+        let found = table::find(if is_live { &self.live.db } else { self.archived }, kind, id)?;
+        Ok(found.ok_or(rusqlite::Error::QueryReturnedNoRows)?.1)
+    }
+
     /// The version and the cells of a record. Its document has them in one place, which the columns do not.
     fn all_cells(&self, place: &Place) -> Result<(u64, Vec<(String, Cell)>)> {
         let mut record = self.record(place)?;
@@ -193,7 +199,11 @@ impl Sources<'_> {
 
     /// Some fields of a record, as a document.
     fn cells(&self, place: &Place, chosen: &Chosen<'_>, is_discarded: bool) -> Result<Versioned> {
-        let ((version, cells), mut found) = (self.all_cells(place)?, BTreeMap::new());
+        let (version, cells) = match chosen.names.is_empty() {
+            true => (self.version(place)?, Vec::new()),
+            false => self.all_cells(place)?,
+        };
+        let mut found = BTreeMap::new();
         for (name, cell) in cells {
             if chosen.names.contains(name.as_str()) || has_field(&chosen.groups, &name) {
                 found.entry(name).or_insert_with(|| cell.into_value());

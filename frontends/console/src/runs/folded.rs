@@ -38,7 +38,7 @@ impl Folded {
             let kinds = kinds.iter().map(|kind| (*kind).to_owned()).collect();
             let filter = vec![Condition::new("created", Operator::LessOrEqual, time)];
             let query = Query { kinds, filter, descending: true, ..Query::default() };
-            let (found, _) = rows(visit, &query, &["state".to_owned()]).await?;
+            let (found, _) = rows(visit, &query, &[]).await?;
             parents.extend(found.iter().map(|it| format!("{}/{}", it.text("kind"), it.text("id"))));
         }
         Ok(Self { parents, is_on: true, fields: fields.with(AS_OF, Some(&time.to_string())) })
