@@ -9,6 +9,7 @@ use std::sync::Arc;
 use api::config::ClusterConfig;
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, ReplicasRecord};
 use api::spec::serving::Demand;
+use coordinator_core::filter::contains;
 use coordinator_core::kinds::endpoint::{EndpointRecord, Variant, VariantState};
 use coordinator_core::kinds::trigger::{DELIVER, Delivery, Source, Target, Trigger};
 use coordinator_core::kinds::{Kind, RecordOf};
@@ -178,11 +179,8 @@ impl Cluster for View {
 
 /// The records of a kind in whose JSON a word occurs. It is asked often, and few have it.
 fn with_word<T: DeserializeOwned>(records: &Records, kind: &str, word: &str) -> Vec<T> {
-    let texts = records.live(kind, "").filter_map(|(_, found)| str::from_utf8(&found.json).ok());
-    texts
-        .filter(|text| text.contains(word))
-        .filter_map(|text| serde_json::from_str(text).ok())
-        .collect()
+    let all = records.live(kind, "").filter(|(_, found)| contains(&found.json, word));
+    all.filter_map(|(_, found)| serde_json::from_slice(&found.json).ok()).collect()
 }
 
 struct Term {

@@ -144,6 +144,12 @@ pub fn check_size(filter: &[Condition]) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether bytes are a text with a part. It is here because the search is ten times slower in a crate that is optimised for size.
+#[inline(never)]
+pub fn contains(text: &[u8], part: &str) -> bool {
+    str::from_utf8(text).is_ok_and(|text| text.contains(part))
+}
+
 /// A user's text in a message.
 pub fn shown(text: &str) -> String {
     text.chars().take(80).flat_map(char::escape_debug).collect()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::document::nearest;
 use api::protocol::query::{PAGE_BYTES_MAX, Wanted, has_field};
 use api::tracking::{KIND_EXPERIMENT, RUN_KINDS};
-use coordinator_core::filter::{Cell, NAMED, Predicate, Test, shown};
+use coordinator_core::filter::{Cell, NAMED, Predicate, Test, of_record, shown};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::{RecordKey, Records, Versioned};
 use rusqlite::{Connection, Result};
@@ -145,7 +145,7 @@ impl Sources<'_> {
             places.extend(selection.run(&self.live.db, query.after.as_ref(), wanted)?);
             let (mut after, enough) = (query.after.clone(), places.len() + wanted);
             while query.lists_ended(kind) && places.len() < enough {
-                let found = selection.run(self.archived, after.as_ref(), wanted)?;
+                let found = self.archived_places(&selection, after.as_ref(), wanted)?;
                 after = found.get(wanted - 1).cloned();
                 places
                     .extend(found.into_iter().filter(|it| !is_hidden(self.records, kind, &it.id)));
@@ -156,6 +156,35 @@ impl Sources<'_> {
         }
         places.sort_by(|a, b| a.compare(b, query.descending));
         Ok(places)
+    }
+
+    fn archived_places(
+        &self,
+        selection: &Selection<'_>,
+        after: Option<&Place>,
+        limit: usize,
+    ) -> Result<Vec<Place>> {
+        let db = self.archived;
+        let (lenient, rest) = selection.split_lenient(db, limit)?;
+        if lenient.is_empty() {
+            return selection.run(db, after, limit);
+        }
+        let (tried, mut found) = (rest.run(db, after, 2 * limit)?, Vec::new());
+        for place in &tried {
+            let record = archived::get(db, &place.kind, &place.id)?;
+            let key = RecordKey::new(&place.kind, &place.id);
+            let cells = record.and_then(|it| of_record(&key, &it.json)).unwrap_or_default();
+            if lenient.iter().all(|test| test.holds(cells.get(&test.field))) {
+                found.push(place.clone());
+            }
+            if found.len() == limit {
+                return Ok(found);
+            }
+        }
+        if tried.len() == 2 * limit {
+            found.extend(selection.run(db, tried.last(), limit - found.len())?);
+        }
+        Ok(found)
     }
 
     fn discarded(&self, query: &Checked) -> Result<Discarded> {

@@ -1,6 +1,6 @@
 //! Finds the records of a block that pass a test.
 
-use coordinator_core::filter::{Key, Predicate};
+use coordinator_core::filter::{Key, Predicate, contains};
 use rusqlite::{Connection, Result};
 
 use super::block::{Block, Set};
@@ -110,8 +110,7 @@ impl<'a> Matcher<'a> {
 
     fn takes(&self, value: Value<'_>) -> bool {
         match self.part {
-            Some(part) => (value.searched().and_then(|text| str::from_utf8(text).ok()))
-                .is_some_and(|text| text.contains(part)),
+            Some(part) => value.searched().is_some_and(|text| contains(text, part)),
             None => (self.spans(value.key, value.key))
                 .any(|span| span.text.zip(value.text).is_none_or(|(a, b)| a == b)),
         }

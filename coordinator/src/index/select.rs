@@ -15,6 +15,9 @@ use super::matcher::Matcher;
 use super::table;
 use super::value::{NAN, damaged, decode, encode};
 
+/// So many documents can be read in the time that one wide column of a block takes.
+const DOCUMENTS_PER_COLUMN: usize = 8;
+
 /// The position of a record in a list. It is the same on every coordinator.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
@@ -95,6 +98,39 @@ impl<'a> Selection<'a> {
             found.extend(search.take()?);
         }
         Ok(found)
+    }
+
+    /// The tests that would read a wide column of many blocks only to let most records pass, and the selection without
+    /// them. It is faster to try these on the documents of a page.
+    pub(super) fn split_lenient(
+        &self,
+        db: &Connection,
+        limit: usize,
+    ) -> Result<(Vec<&'a Test>, Self)> {
+        let (mut lenient, mut rest) = (Vec::new(), Self { tests: Vec::new(), ..*self });
+        let blocks = if self.order.is_some() { Block::all(db, self.kind)? } else { Vec::new() };
+        let is_long = blocks.len() * DOCUMENTS_PER_COLUMN >= limit;
+        let sample = blocks.iter().max_by_key(|block| block.size).filter(|_| is_long);
+        for test in self.tests.iter().copied() {
+            // Times exclude whole blocks, and the order's own field tells where to begin.
+            let is_wide =
+                matches!(test.predicate, Predicate::Compares(..) | Predicate::Contains(_))
+                    && ![Some("created"), Some("ended"), self.order]
+                        .contains(&Some(test.field.as_str()));
+            if let Some(block) = sample.filter(|_| is_wide)
+                && let Some(field) = table::field(db, self.kind, &test.field)?
+            {
+                let (matcher, mut set) =
+                    (Matcher::new(field, &test.predicate, test.is_negated), block.present());
+                matcher.narrow(db, block, &mut set)?;
+                if 3 * set.len() >= 2 * block.size {
+                    lenient.push(test);
+                    continue;
+                }
+            }
+            rest.tests.push(test);
+        }
+        Ok((lenient, rest))
     }
 
     fn compare<T: Ord>(&self, a: T, b: T) -> Ordering {
