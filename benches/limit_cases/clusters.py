@@ -75,7 +75,7 @@ def backup(c: Cluster, count: int) -> None:
 
 
 row("objects in a backup")
-refuses("1,000,000", "--without-store", backup, at="untried", is_slow=True)
+refuses("1,000,000", "more than {n}", backup, at="untried", is_slow=True)
 
 
 def workers(c: Cluster, limit: int) -> None:
@@ -147,7 +147,8 @@ holds("the next 256", overtakes, config="")
 def preempts(c: Cluster, count: int) -> int:
     """The victims ignore the request to stop, so all preemptions last."""
     c.cli("drain w1")
-    c.start("worker", "--name=large", f"--slots={count}", "--config", c.file(c.settings()))
+    own = ["--dir", c.folder / "large", "--config", c.file(c.settings())]
+    c.start("worker", "--name=large", f"--slots={count}", *own)
     stubborn = ["sh", "-c", "trap '' TERM; touch $0; sleep 999"]
     victims = [submit(c, argv=[*stubborn, f"up{number}"]) for number in range(count)]
     c.until(lambda: len(list(c.work.glob("up*"))) == count)
@@ -339,7 +340,7 @@ fills("20,000", "{n} workloads", waiting, is_slow=True)
 
 def unarchived(c: Cluster, number: int) -> None:
     if number == 0:
-        block(c, "archive")
+        block(c, "records")
     c.apply("lifecycle-config", {"on_start": "true"})
 
 
@@ -359,7 +360,7 @@ def checkpoints(c: Cluster, _: int) -> None:
         )
         train(c, "transformer", c.file("a b\n" * 99, "a.txt"), more, **TINY, sequence_length=2)
         time.sleep(15)
-        return sum(it.stat().st_size for it in (c.store / "archive").rglob("*") if it.is_file())
+        return sum(it.stat().st_size for it in (c.store / "records").rglob("*") if it.is_file())
 
     assert archived(2500) < 2500 * 32
     assert archived(1500) > 1500 * 32
@@ -396,7 +397,7 @@ def former_list(c: Cluster, limit: int) -> None:
     c.each(range(limit // 1_000_000), add, 4)
     assert len(c.command("list", kind="artifact", id_prefix="")) == limit // 1_000_000
     add(0)
-    refusal("63 MiB", lambda: c.command("list", kind="artifact", id_prefix=""))
+    refusal("use a longer id prefix", lambda: c.command("list", kind="artifact", id_prefix=""))
 
 
 row("a list for a client")
@@ -436,7 +437,7 @@ def watch(c: Cluster, limit: int) -> None:
     request = encode((1, b"project"), (3, first))
     c.call("Changes", request)
     c.each(range(limit, limit + 2), change)
-    refusal("list", lambda: c.call("Changes", request))
+    refusal("too old to watch", lambda: c.call("Changes", request))
 
 
 row("changes that a watch")

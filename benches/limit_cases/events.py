@@ -32,12 +32,12 @@ def status(c: Cluster) -> Any:
 def runs_in_an_hour(c: Cluster, count: int) -> int:
     cause_events(c, count, "--overlap=allow")
     c.until(lambda: "runs in an hour" in json.dumps(status(c)))
-    return int(status(c)["started"])
+    return int(status(c)["runs"])
 
 
 def waiting_events(c: Cluster, count: int) -> int:
     # The first one starts a run that never ends.
-    cause_events(c, count + 1, "--overlap=queue")
+    cause_events(c, count + 1, "--overlap=wait")
     c.until(lambda: status(c)["lost"])
     return int(status(c)["waiting"])
 
@@ -147,9 +147,9 @@ def pending(c: Cluster, limit: int) -> None:
 
 
 def target(c: Cluster, count: int) -> int:
-    uri = f"s3://bucket/{'a' * 100}/".ljust(count, "b")
+    uri = f"s3://bucket/{'wide/' * 20}".ljust(count, "x")
     c.http("POST", f"/data/upload?uri={uri}", b"1", **c.browser)
-    found = c.until(lambda: c.cli("--json audit -n 1", "a" * 99).strip())
+    found = c.until(lambda: c.cli("--json audit -n 1", "wide/").strip())
     return len(json.loads(found)["target"].rstrip("…"))
 
 

@@ -101,14 +101,14 @@ def png(width: int, height: int, colour: int = 0, is_whole: bool = True) -> byte
     )
 
 
-def many_files(folder: Path, count: int, content: bytes = b"") -> Path:
+def many_files(folder: Path, count: int, content: bytes = b"", end: str = "") -> Path:
     """Hard links, which take less time and room than files."""
     for start in range(0, count, 1000):
         (below := folder / str(start)).mkdir(parents=True)
-        (below / "0").write_bytes(content)
+        (below / f"0{end}").write_bytes(content)
         at = os.open(below, os.O_RDONLY)
         for number in range(1, min(1000, count - start)):
-            os.link("0", str(number), src_dir_fd=at, dst_dir_fd=at)
+            os.link(f"0{end}", f"{number}{end}", src_dir_fd=at, dst_dir_fd=at)
         os.close(at)
     return folder
 

@@ -122,7 +122,7 @@ for _ in range(12):
     with open(os.environ["CLUSTER_METRICS_FILE"], "a") as file:
         file.writelines(json.dumps(dict(a=random.random())) + "\\n" for _ in range(20_000))
     time.sleep(1)
-os.remove("{block(c, "metrics")}")""")
+os.remove("{block(c, "jobs")}")""")
     found = c.until(lambda: (it := c.json("metrics", name))["curves"] and it)
     assert found["gaps"] and 0 < counts(c, name)["a"] < 240_000, found
 
@@ -172,13 +172,13 @@ def batches(c: Cluster, run: str, count: int) -> None:
                 )
                 break
             except Refused:
-                if (c.store / "metrics").is_file():
+                if (c.store / "jobs").is_file():
                     raise
                 time.sleep(0.1)
 
 
 def unflushed(c: Cluster, count: int) -> None:
-    block(c, "metrics")
+    block(c, "jobs")
     batches(c, c.run(), count // 50_000 - 4)
     refusal("faster than the store", lambda: batches(c, c.run(), 12))
     point = {"run_id": c.run(), "key": "loss", "value": 1, "timestamp": 1}

@@ -84,7 +84,9 @@ section("Data of built-in algorithms")
 
 
 def check(c: Cluster, path: Path) -> None:
-    c.cli("data check", path)
+    """A few rows that cannot be used are only reported."""
+    if "cannot be used" in (report := c.cli("data check", path)):
+        raise Refused(report)
 
 
 def picture(c: Cluster, content: bytes, size: int = 0, depth: int = 1) -> None:
@@ -93,7 +95,7 @@ def picture(c: Cluster, content: bytes, size: int = 0, depth: int = 1) -> None:
 
 
 def pixels(c: Cluster, count: int) -> None:
-    check(c, many_files(c.folder / c.name(), count // (4 * MIB) + 1, png(2048, 2048)))
+    check(c, many_files(c.folder / c.name(), count // (4 * MIB) + 1, png(2048, 2048), ".png"))
 
 
 def files(c: Cluster, count: int) -> None:
