@@ -147,14 +147,17 @@ holds("the next 256", overtakes, config="")
 def preempts(c: Cluster, count: int) -> int:
     """The victims ignore the request to stop, so all preemptions last."""
     c.cli("drain w1")
-    own = ["--dir", c.folder / "large", "--config", c.file(c.settings())]
+    own = ["--dir", c.folder / "large", "--config", c.file(c.settings() + "worker.stop_timeout = '10m'")]
     c.start("worker", "--name=large", f"--slots={count}", *own)
-    stubborn = ["sh", "-c", "trap '' TERM; touch $0; sleep 999"]
-    victims = [submit(c, argv=[*stubborn, f"up{number}"]) for number in range(count)]
+    script = "trap 'touch asked$0' TERM; touch up$0; while :; do sleep 999 & wait; done"
+    for number in range(count):
+        submit(c, argv=["sh", "-c", script, str(number)])
     c.until(lambda: len(list(c.work.glob("up*"))) == count)
-    last = [submit(c, queue={"priority": 1}) for _ in range(count)][-1]
-    c.until(lambda: "other preemptions" in c.record("command", last)["status"]["reason"])
-    return sum(c.record("command", it)["status"]["phase"] != "running" for it in victims)
+    for _ in range(count):
+        submit(c, queue={"priority": 1})
+    c.until(lambda: len(list(c.work.glob("asked*"))) >= count - 1)
+    time.sleep(5)
+    return len(list(c.work.glob("asked*")))
 
 
 row("workloads for which others")

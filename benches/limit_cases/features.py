@@ -138,7 +138,7 @@ holds(
 )
 holds("100,000", many_keys, is_slow=True)
 row("writes of a group")
-holds("256 MiB", waiting_bytes, is_slow=True)
+holds("256 MiB", waiting_bytes, is_slow=True, gib=2)
 holds("20,000", waiting_objects, is_slow=True)
 
 section("Queries and lookups of features")

@@ -270,7 +270,8 @@ class Cluster:
                 max_pool_connections=32,
             )
             keys = [self.variables[f"AWS_{it}"] for it in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY")]
-            address = self.variables["AWS_ENDPOINT_URL"]
+            own = self.variables.get(f"AWS_ENDPOINT_URL_{service.upper()}")
+            address = own or self.variables["AWS_ENDPOINT_URL"]
             with LOCK:
                 client = SESSION.create_client(
                     service, "us-east-1", None, False, None, address, *keys, config=config

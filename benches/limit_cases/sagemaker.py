@@ -116,14 +116,24 @@ row("creation or update")
 untried("30 minutes", "it would wait for as long")
 
 
+def log_in(c: Cluster) -> None:
+    """From now on, the clients of AWS have the key of a user."""
+    c.cli("user add", user := c.name(), "--administrator")
+    id, secret = c.json("key create --user", user)["key"].split(".")
+    c.variables |= {"AWS_ACCESS_KEY_ID": id, "AWS_SECRET_ACCESS_KEY": secret}
+    c.variables.pop("AWS_ENDPOINT_URL_S3", None)
+    c.clients.clear()
+
+
 def sent_on(c: Cluster, count: int) -> None:
     """This cluster is the S3 server of a second one."""
     keys = [
         c.variables[f"AWS_{it}"] for it in ("ENDPOINT_URL", "ACCESS_KEY_ID", "SECRET_ACCESS_KEY")
     ]
     server = "endpoint = '{}', access_key_id = '{}', secret_access_key = '{}'".format(*keys)
-    config = f"store = {{ uri = 's3://bucket/{c.name()}', s3 = {{ {server} }} }}"
+    config = f"store = {{ uri = 's3://bucket/store-{c.name()}', s3 = {{ {server} }} }}"
     with contextlib.closing(Cluster(c.program, config)) as second:
+        log_in(second)
         second.upload(bytes(count))
 
 
@@ -132,11 +142,7 @@ refuses("128 MiB", "more than 128 MiB", sent_on, is_slow=True)
 
 
 def file_list(c: Cluster, count: int) -> None:
-    """With the key of a user, as a login sends it."""
-    c.cli("user add", user := c.name(), "--administrator")
-    id, _, secret = c.json("key create --user", user)["key"].rpartition(".")
-    c.variables |= {"AWS_ACCESS_KEY_ID": id, "AWS_SECRET_ACCESS_KEY": secret}
-    c.clients.clear()
+    log_in(c)
     body = b"{}".ljust(count)
     key = f"source/{int(time.time()) // 604_800}/folders/{hashlib.sha256(body).hexdigest()}.json"
     c.aws("s3").put_object(Bucket="cohort-own-store", Key=key, Body=body)
