@@ -147,7 +147,12 @@ holds("the next 256", overtakes, config="")
 def preempts(c: Cluster, count: int) -> int:
     """The victims ignore the request to stop, so all preemptions last."""
     c.cli("drain w1")
-    own = ["--dir", c.folder / "large", "--config", c.file(c.settings() + "worker.stop_timeout = '10m'")]
+    own = [
+        "--dir",
+        c.folder / "large",
+        "--config",
+        c.file(c.settings() + "worker.stop_timeout = '10m'"),
+    ]
     c.start("worker", "--name=large", f"--slots={count}", *own)
     script = "trap 'touch asked$0' TERM; touch up$0; while :; do sleep 999 & wait; done"
     for number in range(count):
