@@ -37,6 +37,20 @@ fn assert_undisturbed(folder: &Path, at: &Path) {
     assert_eq!(status["model"]["sha256"], expected.as_str(), "{status}");
 }
 
+#[test]
+fn a_cluster_avoids_huge_pages_and_its_programs_may_use_them() {
+    let folder = &*scratch();
+    let cluster = up(folder, &[]);
+    let maps = std::fs::read_to_string(format!("/proc/{}/smaps", cluster.pid())).expect("it runs");
+    let wants_them = |line: &str| line.starts_with("VmFlags:") && line.contains(" hg");
+    assert!(!maps.lines().any(wants_them), "{maps}");
+    let own = std::fs::read_to_string("/proc/self/status").expect("it runs");
+    let own = own.lines().find(|line| line.starts_with("THP_enabled:")).unwrap_or_default();
+    let seen =
+        crate::common::ask_line(folder, "run -- cat /proc/self/status").expect_code(0).stdout;
+    assert!(seen.contains(own), "{seen}");
+}
+
 /// The steps in the output of rank 0, in one generation.
 fn steps_in_logs(logs: &Finished, generation: u64) -> Vec<u64> {
     let lines = logs.stdout.lines().map(|l| serde_json::from_str::<Value>(l).expect("JSON"));
