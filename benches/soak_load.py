@@ -368,11 +368,7 @@ class Updates(Work):
     seconds, at_once = 20, 1
 
     def do(self, number: int) -> None:
-        try:
-            self.cluster.ask(f"deploy line-{2 + number % 2} --name changing")
-        except Refused as error:
-            # A new replica that a fault strikes rolls the update back, and the caller is told.
-            raise (Unknown(error) if str(error).startswith("exit code 7") else error) from None
+        self.cluster.ask(f"deploy line-{2 + number % 2} --name changing")
         self.acknowledge(number)
         self.check(number, insist(lambda: self.cluster.ask("get endpoint changing"))[-1])
 
@@ -381,7 +377,9 @@ class Updates(Work):
 
     def check(self, number: int, found: Any) -> None:
         if number == max(self.sent):
-            models = [it["spec"]["model"] for it in found["status"]["variants"]]
+            # After two minutes, `deploy` is content with one new replica that serves.
+            newest = found["status"]["change"] or found["status"]
+            models = [it["spec"]["model"] for it in newest["variants"]]
             expect("model", models, [f"line-{2 + number % 2}:1"])
 
     def differences(self, only: int | None = None) -> list[str]:
