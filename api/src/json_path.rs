@@ -13,6 +13,9 @@ use crate::document::nearest;
 
 /// The longest path, in bytes.
 const BYTES_MAX: usize = 1_024;
+/// What a selection can have more than its document.
+const REPEATED_BYTES_MAX: usize = 8 << 20;
+const REPEATS: &str = "the path repeats more than 8 MiB of the data: select each value once";
 /// The members by which SageMaker names the elements of lists, as in `Outputs['train']`.
 const LIST_KEYS: [&str; 5] = ["OutputName", "InputName", "MetricName", "ChannelName", "Name"];
 
@@ -68,7 +71,7 @@ impl JsonPath {
     /// # Errors
     /// The text is no JSON, or lacks something that the path names.
     pub fn select(&self, json: &str) -> Result<String, String> {
-        select(&self.steps, parse::<&RawValue>(json)?.get())
+        select(&self.steps, parse::<&RawValue>(json)?.get(), &mut { REPEATED_BYTES_MAX })
     }
 }
 
@@ -94,28 +97,36 @@ pub fn follow<'a>(steps: &[Step], document: &'a Value) -> Result<&'a Value, Stri
     })
 }
 
-fn select(steps: &[Step], json: &str) -> Result<String, String> {
+/// `spare`: how many more bytes may come from selecting a value several times. Each step can multiply them.
+fn select(steps: &[Step], json: &str, spare: &mut usize) -> Result<String, String> {
     let Some((step, rest)) = steps.split_first() else { return Ok(json.to_owned()) };
-    let list = |values: Vec<&str>| {
-        let values: Result<Vec<_>, _> = values.iter().map(|value| select(rest, value)).collect();
-        Ok(format!("[{}]", values?.join(",")))
+    let mut each = |names: &[String], values: Vec<&str>| -> Result<Vec<String>, String> {
+        let texts = names.iter().map(String::as_str).chain(values.iter().copied());
+        let bytes: usize = texts.map(|text| text.len() + 1).sum();
+        *spare = spare.checked_sub(bytes.saturating_sub(json.len())).ok_or(REPEATS)?;
+        values.iter().map(|value| select(rest, value, spare)).collect()
     };
+    let list = |values: Vec<String>| format!("[{}]", values.join(","));
     match (step, json.as_bytes().first()) {
-        (Step::Name(name), Some(b'{')) => select(rest, member(&members(json)?, name)?),
+        (Step::Name(name), Some(b'{')) => select(rest, member(&members(json)?, name)?, spare),
         (Step::Names(names), Some(b'{')) => {
             let all = members(json)?;
-            let pair = |name: &String| {
-                Ok(format!("{}:{}", Value::from(name.as_str()), select(rest, member(&all, name)?)?))
-            };
-            let pairs: Result<Vec<_>, String> = names.iter().map(pair).collect();
-            Ok(format!("{{{}}}", pairs?.join(",")))
+            let values = names.iter().map(|name| member(&all, name)).collect::<Result<_, _>>()?;
+            let pair = |(name, value): (&String, _)| format!("{}:{value}", Value::from(&**name));
+            let pairs = Vec::from_iter(names.iter().zip(each(names, values)?).map(pair));
+            Ok(format!("{{{}}}", pairs.join(",")))
         }
-        (Step::All, Some(b'{')) => list(members(json)?.into_iter().map(|(_, it)| it).collect()),
+        (Step::All, Some(b'{')) => {
+            each(&[], members(json)?.into_iter().map(|(_, it)| it).collect()).map(list)
+        }
         (Step::Index(_) | Step::Parts(_) | Step::All, Some(b'[')) => {
             let elements: Vec<&RawValue> = parse(json)?;
             let chosen = step.positions(elements.len())?.into_iter();
             let chosen: Vec<&str> = chosen.map(|at| elements[at].get()).collect();
-            if matches!(step, Step::Index(_)) { select(rest, chosen[0]) } else { list(chosen) }
+            match step {
+                Step::Index(_) => select(rest, chosen[0], spare),
+                _ => each(&[], chosen).map(list),
+            }
         }
         _ => Err(step.misfit(json)),
     }
@@ -196,7 +207,8 @@ impl Step {
                         all.extend(from.map_or(0, bound)..to.map_or(length, bound));
                     }
                 }
-                Ok(all)
+                let is_small = all.len() <= length + REPEATED_BYTES_MAX / 2;
+                if is_small { Ok(all) } else { Err(REPEATS.to_owned()) }
             }),
             Self::Name(_) | Self::Names(_) => Err(self.misfit("[")),
         }
@@ -345,5 +357,18 @@ mod tests {
                 assert!(selected.iter().all(|json| parse::<Value>(json).is_ok()), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn a_path_cannot_multiply_its_document() {
+        let value = format!("\"{}\"", "a".repeat(1 << 16));
+        let lists = format!("{}{value}{}", "[".repeat(40), "]".repeat(40));
+        let objects = format!("{}{value}{}", "{\"a\":".repeat(40), "}".repeat(40));
+        for (step, json) in [("[0,0]", &lists), ("[:,:]", &lists), ("['a','a']", &objects)] {
+            assert_eq!(path(&step.repeat(40)).select(json), Err(REPEATS.into()));
+        }
+        assert_eq!(path("[0,0][:,:]").select("[[1]]").as_deref(), Ok("[[1,1],[1,1]]"));
+        let ranges = path(&format!("[{}:]", ":,".repeat(500)));
+        assert_eq!(ranges.steps()[0].positions(1 << 20), Err(REPEATS.into()));
     }
 }

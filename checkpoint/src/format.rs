@@ -265,7 +265,7 @@ pub(crate) fn layout(
     }
     header.push(b'}');
     header.resize(header.len().next_multiple_of(8), b' ');
-    if header.len() > HEADER_BYTES_MAX {
+    if header.len() > HEADER_BYTES_MAX || end.checked_add(header.len() as u64).is_none() {
         return Err(too_many);
     }
     let length = (header.len() - 8) as u64;
@@ -384,5 +384,12 @@ mod tests {
             let text = file(tensors).expect_err("refused").to_string();
             assert!(text.contains(problem), "{text}");
         }
+    }
+
+    #[test]
+    fn a_tensor_that_would_end_beyond_the_largest_offset_is_refused() {
+        let entry = |bytes| vec![TensorEntry::new("a", Dtype::U8, &[bytes], None)];
+        assert!(layout(entry(u64::MAX - 1_000)).is_ok());
+        assert!(layout(entry(u64::MAX)).is_err());
     }
 }

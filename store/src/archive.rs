@@ -1,5 +1,6 @@
 //! Packs, unpacks and copies the sources of jobs and the files of models.
 
+use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -14,6 +15,8 @@ use crate::{Entry, Tree};
 
 /// Largest unpacked archive.
 const ARCHIVE_BYTES_MAX: u64 = 256 << 30;
+/// The long names and attributes of one entry. `tar` reads them into memory, however long they are.
+const HEADER_BYTES_MAX: u64 = 16 << 20;
 
 /// The content of a file, without its compression by gzip.
 fn open(path: &Path) -> io::Result<Box<dyn Read>> {
@@ -31,6 +34,40 @@ pub fn is_archive(path: &Path) -> bool {
     let written = header.cksum().ok();
     header.set_cksum();
     is_read && written == header.cksum().ok()
+}
+
+/// Fails after as many bytes as the cell allows.
+struct Limited<'a, R>(R, &'a Cell<u64>);
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        let long =
+            || io::Error::other("the name of a file is far too long: the archive is damaged");
+        self.1.set(self.1.get().checked_sub(length as u64).ok_or_else(long)?);
+        Ok(length)
+    }
+}
+
+/// Calls `each` for the entries of a tar file without compression.
+///
+/// # Errors
+/// Those of `each`, and if it is damaged.
+pub fn each_entry(
+    file: impl Read,
+    mut each: impl FnMut(tar::Entry<'_, &mut dyn Read>) -> io::Result<()>,
+) -> io::Result<()> {
+    let left = Cell::new(HEADER_BYTES_MAX);
+    let file: &mut dyn Read = &mut Limited(file, &left);
+    for entry in tar::Archive::new(file).entries()? {
+        let entry = entry?;
+        // The size of a sparse file includes its holes.
+        let is_sparse = entry.header().entry_type().is_gnu_sparse();
+        let stored = if is_sparse { entry.header().entry_size()? } else { entry.size() };
+        left.set(stored.saturating_add(HEADER_BYTES_MAX));
+        each(entry)?;
+    }
+    Ok(())
 }
 
 /// Writes a `.tar.gz` with what is in a folder.
@@ -72,8 +109,7 @@ pub async fn unpack_within(
             return Err(io::Error::other("it is no archive of tar: pack it with `tar czf`"));
         }
         let mut bytes = 0_u64;
-        for entry in tar::Archive::new(open(&archive)?).entries()? {
-            let mut entry = entry?;
+        each_entry(open(&archive)?, |mut entry| {
             bytes = bytes.saturating_add(entry.size());
             if bytes > bytes_max {
                 let text = format!("its files have more than {bytes_max} bytes");
@@ -98,7 +134,8 @@ pub async fn unpack_within(
                 // Files may follow in it.
                 fs::set_permissions(to, Permissions::from_mode(0o700))?;
             }
-        }
+            Ok(())
+        })?;
         Ok(bytes)
     });
     unpacking.await.map_err(io::Error::other)?
@@ -178,5 +215,25 @@ mod tests {
             }
             assert!(!folder.path().join("outside/x").exists(), "{script}");
         }
+    }
+
+    #[test]
+    fn a_long_name_does_not_fill_the_memory() {
+        let endless = |kind| {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(1 << 40);
+            header.set_cksum();
+            io::Cursor::new(*header.as_bytes()).chain(io::repeat(b'a'))
+        };
+        for kind in [tar::EntryType::GNULongName, tar::EntryType::XHeader] {
+            let error = each_entry(endless(kind), |_| Ok(())).unwrap_err();
+            assert!(error.to_string().contains("far too long"), "{error}");
+        }
+        let error = each_entry(endless(tar::EntryType::Regular), |entry| {
+            let read = io::copy(&mut entry.take(2 * HEADER_BYTES_MAX), &mut io::sink())?;
+            Err(io::Error::other(read.to_string()))
+        });
+        assert_eq!(error.unwrap_err().to_string(), (2 * HEADER_BYTES_MAX).to_string());
     }
 }

@@ -8,6 +8,8 @@ use serde::de::DeserializeOwned;
 
 /// A larger file cannot be a configuration or job file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Longer names get no suggestion.
+const SIMILAR_BYTES_MAX: usize = 256;
 
 /// A file that cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -125,8 +127,10 @@ pub fn unknown(kind: &str, found: &str, valid: &[&str]) -> String {
 pub fn nearest<'a>(found: &str, valid: &[&'a str]) -> Option<&'a str> {
     // Its nearest name would be `cpu`.
     let found = if found == "gpu" && valid.contains(&"cuda") { "cuda" } else { found };
+    // The work grows with the product of the lengths.
+    let is_short = |name: &&str| name.len().max(found.len()) <= SIMILAR_BYTES_MAX;
     let near = |name: &&str| edit_distance(found, name);
-    let best = valid.iter().copied().min_by_key(near)?;
+    let best = valid.iter().copied().filter(is_short).min_by_key(near)?;
     let allowed = (found.chars().count().max(best.chars().count()) / 2).max(1);
     (near(&best) <= allowed).then_some(best)
 }
@@ -183,5 +187,12 @@ mod tests {
     fn a_far_name_gets_no_suggestion() {
         assert_eq!(nearest("zzzzzz", &["lanes", "seed"]), None);
         assert_eq!(nearest("sed", &["lanes", "seed"]), Some("seed"));
+    }
+
+    #[test]
+    fn long_names_are_not_compared() {
+        let long = "a".repeat(1 << 20);
+        assert_eq!(nearest(&long[1..], &[&long]), None);
+        assert_eq!(nearest("lose", &[&long, "loss"]), Some("loss"));
     }
 }

@@ -13,6 +13,7 @@ VERBS = re.compile(
 VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:(:?[-+])([^{}]*))?\})")
 HEREDOC = re.compile(r"""(?:^|\s)<<-?["']?([A-Za-z_]\w*)""")
 SOURCE = re.compile(r"^--from=(.+)|^--mount=(?:.*,)?from=([^,]+)")
+VALUES_MAX = 1 << 20
 STEP = re.compile(r"(?:\[(\d+)/\d+\] )?STEP \d+(?:/\d+)?: (.*)")
 
 
@@ -43,7 +44,7 @@ class Stage:
 
 def instructions(text: str) -> list[Instruction]:
     text = text.removeprefix("\ufeff")
-    escape = "`" if re.match(r"(#.*=.*\n)*?#\s*escape\s*=\s*`", text, re.IGNORECASE) else "\\"
+    escape = "`" if re.match(r"(#[^=\n]*=.*\n)*?#\s*escape\s*=\s*`", text, re.IGNORECASE) else "\\"
     found: list[Instruction] = []
     continues = False
     heredocs: list[str] = []
@@ -69,6 +70,9 @@ def expand(word: str, values: dict[str, str]) -> str:
             return expand(other, values) if is_set else ""
         return values[name] if is_set else expand(other, values)
 
+    # Each ARG could double the one before.
+    if sum(len(values.get(it, "")) for it in re.findall(r"\$\{?(\w+)", word)) > VALUES_MAX:
+        raise BuildError(f"the arguments in `{word:.40}` have more than {VALUES_MAX} characters")
     return VARIABLE.sub(replace, word.strip("\"'"))
 
 
@@ -119,7 +123,7 @@ def bases(found: list[Stage], target: str | None) -> dict[str, int]:
         for source, line in found[at].sources.items() if at in needed else []:
             if source and source.lower() in names[:at]:
                 needed.add(names.index(source.lower()))
-            elif source.isdecimal() and int(source) < at:
+            elif source.isdecimal() and len(source) < 10 and int(source) < at:
                 needed.add(int(source))
             elif source != "scratch":
                 images[source] = line

@@ -40,6 +40,8 @@ def blamed(step: int, place: str) -> Iterator[None]:
         raise Failure(step, place, "SQL cannot read files: add them to [tables]") from None
     except duckdb.Error as error:
         raise Failure(step, place, explained(error)) from None
+    except RecursionError:
+        raise Failure(step, place, "it has too many levels: divide it into several steps") from None
 
 
 def sources(flow: Keys) -> dict[str, Keys]:

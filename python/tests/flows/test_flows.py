@@ -217,6 +217,7 @@ def test_splits_and_balance_keep_their_promises(flows):
         ([step("formula", name="a", expression="max(n)")], r"step 1 \(formula\)"),
         ([step("formula", name="a", expression="t::INT")], r"step 1 \(formula\)"),
         ([step("formula", name="a", expression="1) FROM range(3")], "no expression"),
+        ([step("formula", name="a", expression="n" + " + 1" * 900)], "too many levels"),
         *(
             ([step("formula", name="a", expression=it)], "changes with the time")
             for it in ("today()", "NOW()", "CURRENT_DATE", "current_timestamp", "age(d)")

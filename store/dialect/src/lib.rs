@@ -20,6 +20,7 @@ mod number;
 mod options;
 pub mod parquet;
 mod parquet_file;
+mod parquet_pages;
 mod part;
 mod rows;
 mod rule;

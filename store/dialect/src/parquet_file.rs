@@ -14,9 +14,13 @@ use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader}
 use parquet::data_type::DataType;
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
-use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::record::Field;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
+
+use crate::parquet_pages::Pages;
+
+/// Digits after the point of a decimal. Writing one takes time with their square.
+const SCALE_MAX: i32 = 1_000;
 
 /// An open file.
 pub struct ParquetFile {
@@ -30,7 +34,8 @@ pub struct ParquetFile {
 impl ParquetFile {
     /// Reads the description at the end of a file.
     pub fn new(file: File) -> Result<Self> {
-        let metadata = ParquetMetaDataReader::new().parse_and_finish(&file)?;
+        let metadata = catch_unwind(|| ParquetMetaDataReader::new().parse_and_finish(&file))
+            .map_err(|_| ParquetError::General("its description is damaged".into()))??;
         Ok(Self { file: Arc::new(file), metadata, index: None })
     }
 
@@ -169,7 +174,7 @@ impl Column<'_> {
                     Some(reader) => reader,
                     none => {
                         let (file, chunk) = (self.file.file.clone(), group.column(self.place));
-                        let pages = SerializedPageReader::new(file, chunk, group_rows, None)?;
+                        let pages = Pages::new(file, chunk, group_rows)?;
                         none.insert(get_column_reader(self.kind.clone(), Box::new(pages)))
                     }
                 };
@@ -188,12 +193,16 @@ fn read<V>(
     rows: usize,
     convert: impl Fn(Field) -> V,
 ) -> Result<Cells<V>> {
+    if kind.type_scale() > SCALE_MAX {
+        let text = format!("found {} decimals, expected at most {SCALE_MAX}", kind.type_scale());
+        return Err(ParquetError::General(text));
+    }
     match reader {
         ColumnReader::BoolColumnReader(reader) => {
             cells(reader, kind, rows, convert, |value| Ok(Field::Bool(value)))
         }
         ColumnReader::Int32ColumnReader(reader) => {
-            cells(reader, kind, rows, convert, |value| Ok(Field::convert_int32(kind, value)))
+            cells(reader, kind, rows, convert, |value| Ok(shown(Field::convert_int32(kind, value))))
         }
         ColumnReader::Int64ColumnReader(reader) => {
             // The crate takes times in nanoseconds for plain numbers.
@@ -202,12 +211,12 @@ fn read<V>(
             cells(reader, kind, rows, convert, |value| {
                 Ok(match is_nanoseconds {
                     true => Field::TimestampMicros(value / 1000),
-                    false => Field::convert_int64(kind, value),
+                    false => shown(Field::convert_int64(kind, value)),
                 })
             })
         }
         ColumnReader::Int96ColumnReader(reader) => {
-            cells(reader, kind, rows, convert, |value| Ok(Field::convert_int96(kind, value)))
+            cells(reader, kind, rows, convert, |value| Ok(shown(Field::convert_int96(kind, value))))
         }
         ColumnReader::FloatColumnReader(reader) => {
             cells(reader, kind, rows, convert, |value| Ok(Field::Float(value)))
@@ -228,6 +237,18 @@ fn read<V>(
             })
         }
     }
+}
+
+/// The crate panics when it shows a time that is more than 260,000 years away, such as a database's `infinity`.
+#[inline]
+fn shown(field: Field) -> Field {
+    let years = match field {
+        Field::Date(days) => i64::from(days) / 365,
+        Field::TimestampMillis(at) => at / (365 * 86_400_000),
+        Field::TimestampMicros(at) => at / (365 * 86_400_000_000),
+        _ => return field,
+    };
+    if years.abs() < 250_000 { field } else { Field::Str("out of range".into()) }
 }
 
 fn cells<T: DataType, V>(

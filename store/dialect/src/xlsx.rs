@@ -1,5 +1,6 @@
 //! The cells of a sheet of an `.xlsx` workbook, which is a zip archive of XML (ECMA-376).
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::Read;
 
@@ -13,6 +14,8 @@ use crate::{excerpt, listed};
 /// Of the archive, and of each file in it.
 pub(crate) const BYTES_MAX: u64 = 1 << 30;
 const CELLS_MAX: usize = 100_000_000;
+/// Of the text in memory: the rows that are not in a file yet, and one that is far too long to be read.
+const TEXT_BYTES_MAX: usize = 256 << 20;
 
 fn damaged(what: impl std::fmt::Display) -> String {
     format!("cannot be read as a workbook: {what}; save it again as .xlsx or CSV")
@@ -172,6 +175,10 @@ fn write_number(text: &str, format: &str, first_day: f64, to: &mut String) {
     }
 }
 
+fn nth<'a>(all: &'a [String], at: &str) -> Option<&'a str> {
+    all.get(at.parse::<usize>().ok()?).map(String::as_str)
+}
+
 /// The named sheet, or else the first visible one with cells.
 pub(crate) fn convert(
     zip: &[u8],
@@ -196,7 +203,7 @@ pub(crate) fn convert(
         (b"Relationship", Step::Open(it)) => {
             _ = files.insert(attribute(it, "Id"), attribute(it, "Target"))
         }
-        (b"si", Step::Close(text)) => texts.push(text.to_owned()),
+        (b"si", Step::Close(text)) => quote(text, texts.push_mut(String::new())),
         _ => {}
     };
     for xml in [book, part("xl/_rels/workbook.xml.rels")?, part("xl/sharedStrings.xml")?] {
@@ -226,20 +233,18 @@ pub(crate) fn convert(
                 uncomputed.extend((is_formula && cell.0 != "str").then_some((place.0, true)))
             }
             (b"c", Step::Close(text)) => {
-                let nth = |all: &[String], at: &str| {
-                    at.parse().ok().and_then(|at: usize| all.get(at).cloned())
-                };
-                let mut to = String::new();
+                // Not a copy: any number of cells can share a long text.
+                let mut to = Cow::Borrowed("");
                 match &*cell.0 {
-                    "s" => quote(&nth(&texts, text).unwrap_or("#REF!".into()), &mut to),
-                    "b" => to += if text == "1" { "true" } else { "false" },
+                    "s" => to = nth(&texts, text).unwrap_or("\"#REF!\"").into(),
+                    "b" => to = if text == "1" { "true" } else { "false" }.into(),
                     "" | "n" => write_number(
                         text,
-                        &nth(&formats, &cell.1).unwrap_or_default(),
+                        nth(&formats, &cell.1).unwrap_or_default(),
                         first_day,
-                        &mut to,
+                        to.to_mut(),
                     ),
-                    _ => quote(text, &mut to),
+                    _ => quote(text, to.to_mut()),
                 }
                 uncomputed.extend((is_formula && text == "0").then_some((place.0, false)));
                 has_results |= is_formula && text != "0";
@@ -265,7 +270,12 @@ pub(crate) fn convert(
         }
         let columns = || cells.iter().map(|it| it.0.1);
         let (Some(left), Some(right)) = (columns().min(), columns().max()) else { continue };
-        if place.0.saturating_mul(right + 1 - left) > CELLS_MAX {
+        // In a damaged sheet, the numbers of the rows can go down again.
+        let rows = || cells.chunk_by(|a, b| a.0.0 == b.0.0);
+        let (lines, _) = rows().map(|row| row[0].0.0).fold((0, 0), |(lines, before), row| {
+            (lines + row.min(place.0).saturating_sub(before).max(1), row)
+        });
+        if lines.max(place.0).saturating_mul(right + 1 - left) > CELLS_MAX {
             return Err(format!(
                 "has more than {CELLS_MAX} cells: remove what stands far from the table, or save it as CSV"
             ));
@@ -273,12 +283,15 @@ pub(crate) fn convert(
             notes.push(format!("of the sheets {names}, only `{}` is read", excerpt(name)));
         }
         let (mut all, mut line) = (Converted::default(), 1);
-        for row in cells.chunk_by(|a, b| a.0.0 == b.0.0) {
+        for row in rows() {
             all.text += &"\n".repeat(row[0].0.0.min(place.0).saturating_sub(line));
             let mut column = left;
             for ((_, at), text) in row {
-                all.text.extend([&",".repeat(at.saturating_sub(column)), text].map(String::as_str));
+                all.text.extend([",".repeat(at.saturating_sub(column)).as_str(), text]);
                 column = *at;
+                if all.text.len() > TEXT_BYTES_MAX {
+                    return Err(damaged(format!("row {} is too long", row[0].0.0)));
+                }
             }
             all.text += &",".repeat(right - column);
             all.end_row()?;

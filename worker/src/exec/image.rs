@@ -424,17 +424,15 @@ impl<R: Read> Read for Hashed<R> {
 
 /// Puts the files of a layer over those of the lower ones. They all belong to the user that runs this.
 fn add_layer(layer: &mut impl Read, root: &Path) -> io::Result<()> {
-    let mut archive = Archive::new(layer);
-    archive.set_preserve_permissions(true);
     let mut added = HashSet::new();
-    for entry in archive.entries()? {
-        let mut entry = entry?;
+    store::archive::each_entry(layer, |mut entry| {
+        entry.set_preserve_permissions(true);
         let path = plain(&entry.path()?);
         let kind = entry.header().entry_type();
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
         // A device. Those of this host are used.
         if matches!(kind, EntryType::Char | EntryType::Block | EntryType::Fifo) {
-            continue;
+            return Ok(());
         }
         let folder = inside(root, parent)?;
         match name.to_str().and_then(|name| name.strip_prefix(".wh.")) {
@@ -464,8 +462,8 @@ fn add_layer(layer: &mut impl Read, root: &Path) -> io::Result<()> {
                 added.insert(to);
             }
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 /// The path of a folder of an image on this host. As in the running image, links lead to other places in the image.

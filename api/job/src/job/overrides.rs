@@ -3,6 +3,9 @@
 use super::{JobError, JobSpec};
 use crate::document;
 
+/// Parts of a key, as in a TOML file. Tables that are much deeper overflow the stack.
+const DEPTH_MAX: usize = 80;
+
 /// What can change when a job is resumed. After any other change, its checkpoints would not fit.
 const RESUMABLE: [&str; 9] = [
     "checkpoint",
@@ -68,7 +71,8 @@ fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
         .and_then(|mut parsed| parsed.remove("v"))
         .unwrap_or_else(|| toml::Value::String(value.to_owned()));
     let mut keys: Vec<&str> = path.trim().split('.').collect();
-    let last = keys.pop().filter(|k| !k.is_empty()).ok_or_else(malformed)?;
+    let last =
+        keys.pop().filter(|k| !k.is_empty() && keys.len() < DEPTH_MAX).ok_or_else(malformed)?;
     let mut target = table;
     for key in keys {
         target = target
@@ -79,4 +83,15 @@ fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
     }
     target.insert(last.to_owned(), value);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_with_very_many_parts_is_refused() {
+        let text = format!("tags{}=1", ".a".repeat(50_000));
+        assert!(matches!(apply(&mut toml::Table::new(), &[text]), Err(JobError::Override { .. })));
+    }
 }

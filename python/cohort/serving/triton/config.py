@@ -15,6 +15,7 @@ Config = dict[str, Any]
 
 FILE = "config.pbtxt"
 TOKEN = re.compile(r"""#.*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[\w.+-]+|\S""")
+WHOLE = r"-?\d{1,100}"
 CLOSING = {"{": "}", "<": ">"}
 LISTS = {"input", "output", "dims", "shape", "step", "versions", "instance_group", "gpus"}
 LISTS |= {"preferred_batch_size", "model_warmup", "gpu_execution_accelerator"}
@@ -28,7 +29,7 @@ FIELDS |= {"reshape", "format", "optional", "allow_ragged_batch", "label_filenam
 FIELDS |= {"specific", "model_name", "model_version", "input_map", "output_map"}
 # What the fields must have that are read here.
 FORMS = [
-    ("a whole number", r"-?\d+", "max_batch_size dims shape versions num_versions model_version"),
+    ("a whole number", WHOLE, "max_batch_size dims shape versions num_versions model_version"),
     ("a text in quotes", "[\"'].+", "name platform backend key model_name default_model_filename"),
     (
         "`{`",
@@ -36,6 +37,7 @@ FORMS = [
         "input output reshape instance_group ensemble_scheduling step " + " ".join(MAPS),
     ),
     ("`{`", "[{<]", "version_policy latest specific model_transaction_policy"),
+    ("a type, such as TYPE_FP32", r"""["'].+|[\w.+-]+""", "data_type"),
 ]
 FORM_OF = {name: (pattern, text) for text, pattern, names in FORMS for name in names.split()}
 
@@ -87,9 +89,14 @@ class Parser:
         if word in CLOSING:
             return self.message(CLOSING[word])
         if word[0] in "\"'":
-            rest = self.value(name) if self.peek().startswith(('"', "'")) else ""
-            return ast.literal_eval(word) + rest
-        if re.fullmatch(r"-?\d+", word):
+            words = [word]
+            while self.peek().startswith(('"', "'")):
+                words.append(self.take("..+", "a text in quotes"))
+            try:
+                return "".join(map(ast.literal_eval, words))
+            except (SyntaxError, ValueError):
+                raise Unusable(f"{FILE} has a wrong escape or character in `{name}`") from None
+        if re.fullmatch(WHOLE, word):
             return int(word)
         return {"true": True, "false": False}.get(word.lower(), word)
 
@@ -99,7 +106,10 @@ def read(folder: Path, name: str = "") -> Config:
     path = folder / FILE
     data = path.read_bytes() if path.exists() else b""
     encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-    given = Parser(data.decode(encoding, "replace")).message()
+    try:
+        given = Parser(data.decode(encoding, "replace")).message()
+    except RecursionError:
+        raise Unusable(f"{FILE} has too many levels of braces: close each of them") from None
     config: Config = {"platform": "", "backend": "", "max_batch_size": 0, "parameters": {}}
     config |= {"input": [], "output": [], "instance_group": [], "default_model_filename": ""}
     config |= {"version_policy": {"latest": {"num_versions": 1}}, **given}

@@ -12,7 +12,7 @@ use sniff::Source;
 use crate::{read, read_all, read_with};
 
 /// A workbook with the column `x`, which has these cells. Its style 1 is a duration.
-fn workbook(cells: &[&str]) -> Vec<u8> {
+pub(crate) fn workbook(cells: &[&str]) -> Vec<u8> {
     let rows = ["<c t='str'><v>x</v></c>"].iter().chain(cells);
     let sheet = String::from_iter(rows.flat_map(|cell| ["<row>", *cell, "</row>"]));
     let styles =

@@ -1,5 +1,6 @@
 //! Tables as people save them. `tests/cluster` has those that need other programs to write them.
 
+mod damaged;
 mod forms;
 mod guesses;
 mod models;

@@ -8,6 +8,7 @@
 //!
 //! A result is never searched for further expressions.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
@@ -30,6 +31,9 @@ pub const OWN_OUTPUT: &str = "StepOutput";
 /// The variables that every run has.
 pub(super) const VARIABLES: [&str; 5] =
     ["PipelineName", "PipelineExecutionId", "StartDateTime", "CurrentDateTime", "Tags"];
+
+/// What the expressions in one value can make together. A record cannot hold nearly as much.
+const RESOLVED_BYTES_MAX: usize = 16 << 20;
 
 /// Where a value comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,18 +251,32 @@ impl Scope<'_> {
     /// # Errors
     /// See [`Unresolved`].
     pub fn resolve(&self, value: &Value) -> Result<Value, Unresolved> {
-        let all = |values: &[Value]| -> Result<Vec<Value>, Unresolved> {
-            values.iter().map(|value| self.resolve(value)).collect()
+        self.resolve_within(value, &Cell::new(RESOLVED_BYTES_MAX))
+    }
+
+    /// `left`: the bytes that expressions may still make.
+    fn resolve_within(&self, value: &Value, left: &Cell<usize>) -> Result<Value, Unresolved> {
+        let resolve = |value: &Value| self.resolve_within(value, left);
+        let all = |values: &[Value]| values.iter().map(resolve).collect::<Result<Vec<_>, _>>();
+        let spend = |bytes: usize| {
+            left.get().checked_sub(bytes).map(|rest| left.set(rest)).ok_or_else(|| {
+                let most = RESOLVED_BYTES_MAX >> 20;
+                format!("its expressions give more than {most} MiB: pass large values in files")
+            })
         };
+        let counted = |value: Value| spend(value.to_string().len()).map(|()| value);
         Ok(match (Expression::of(value)?, value) {
-            (Some(Expression::Get(get)), _) => self.get(&get)?,
+            (Some(Expression::Get(get)), _) => counted(self.get(&get)?)?,
             (Some(Expression::Join(on, values)), _) => {
-                all(values)?.iter().map(text).collect::<Vec<_>>().join(on).into()
+                let texts = Vec::from_iter(all(values)?.iter().map(text));
+                spend(texts.iter().map(|text| text.len() + on.len()).sum())?;
+                texts.join(on).into()
             }
             (Some(Expression::Address(folder, values)), _) => {
                 let values = all(values)?;
                 let rest: String = values.iter().skip(1).map(text).collect();
                 let absolute = |first: &Value| match text(first) + &rest {
+                    whole if let Err(problem) = spend(folder.len() + whole.len()) => Err(problem),
                     empty if empty.is_empty() => Err("an address is empty".to_owned()),
                     uri if uri.contains("://") => Ok(json!(uri)),
                     path if path.starts_with('/') => Ok(json!(format!("file://{path}"))),
@@ -270,12 +288,12 @@ impl Scope<'_> {
                 }
             }
             (Some(Expression::JsonGet(address, path)), _) => {
-                let file = InFile { uri: text(&self.resolve(address)?), path: path.to_owned() };
-                (self.read)(&file).ok_or(Unresolved::Needs(file))??
+                let file = InFile { uri: text(&resolve(address)?), path: path.to_owned() };
+                counted((self.read)(&file).ok_or(Unresolved::Needs(file))??)?
             }
             (None, Value::Array(elements)) => all(elements)?.into(),
             (None, Value::Object(members)) => {
-                let member = |(name, it): (&String, _)| Ok((name.clone(), self.resolve(it)?));
+                let member = |(name, it): (&String, _)| Ok((name.clone(), resolve(it)?));
                 Value::Object(members.iter().map(member).collect::<Result<_, Unresolved>>()?)
             }
             (None, plain) => plain.clone(),
@@ -391,4 +409,26 @@ pub(super) fn shown(value: &Value) -> String {
     let json = value.to_string();
     let start = &json[..json.floor_char_boundary(80)];
     format!("{start}{}", if start.len() < json.len() { "…" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expressions_cannot_multiply_their_values() {
+        let (long, many) = ("a".repeat(1 << 18), |value: Value| vec![value; 50_000]);
+        let context =
+            Context { parameters: [("long".into(), json!(long))].into(), ..Context::default() };
+        for value in [
+            json!({ "Std:Join": { "On": long, "Values": many(json!(1)) } }),
+            json!(many(get("Parameters.long"))),
+            address("/", vec![json!(many(json!(1))), json!(long)]),
+            // Each level doubles the backslashes.
+            (0..30).fold(json!("\\".repeat(1 << 20)), |inner, _| join(vec![json!([inner])])),
+        ] {
+            let Err(Unresolved::Wrong(problem)) = context.scope().resolve(&value) else { panic!() };
+            assert!(problem.contains("more than 16 MiB"), "{problem}");
+        }
+    }
 }

@@ -1,0 +1,76 @@
+//! Small files that claim to be huge, or have values that the libraries cannot show.
+
+use std::sync::Arc;
+
+use parquet::basic::{Compression, Encoding};
+use parquet::data_type::{ByteArray, ByteArrayType, DataType, Int64Type};
+use parquet::file::properties::{WriterProperties, WriterPropertiesBuilder, WriterVersion};
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::parser::parse_message_type;
+use serde_json::json;
+
+use crate::guesses::workbook;
+use crate::{read, read_with};
+
+/// A varint of more than 2,000,000,000.
+const HUGE: &[u8] = b"\xfe\xff\xff\xff\x0f";
+
+/// One value in each row.
+fn parquet<T: DataType>(column: &str, values: &[T::T], how: WriterPropertiesBuilder) -> Vec<u8> {
+    let schema = parse_message_type(&format!("message m {{ {column}; }}")).expect("valid");
+    let mut file =
+        SerializedFileWriter::new(Vec::new(), Arc::new(schema), Arc::new(how.build())).expect("new");
+    let mut group = file.next_row_group().expect("a group");
+    let mut column = group.next_column().expect("written").expect("a column");
+    let (defined, repeated) = (vec![1; values.len()], vec![0; values.len()]);
+    column.typed::<T>().write_batch(values, Some(&defined), Some(&repeated)).expect("written");
+    column.close().and_then(|()| group.close()).expect("closed");
+    file.into_inner().expect("ended")
+}
+
+fn refusal(file: Vec<u8>) -> String {
+    read_with(file, json!({})).expect_err("refused")
+}
+
+#[test]
+fn pages_of_parquet_cannot_claim_gigabytes() {
+    let how = WriterProperties::builder().set_compression(Compression::SNAPPY);
+    let file = parquet::<Int64Type>("optional int64 x", &[7, 8], how);
+    assert_eq!(read(&file).rows, "7\n8\n");
+    // The size of the dictionary, and the number of its values.
+    for (at, before) in [(7, &b"\x15\x04\x15"[..]), (12, b"\x4c\x15")] {
+        assert!(file[..at].ends_with(before));
+        let file = [&file[..at], HUGE, &file[at + 1..]].concat();
+        assert!(refusal(file).contains("a page is damaged"));
+    }
+    let texts = Vec::from_iter((0..300).map(|at| ByteArray::from(&*format!("a{}", at * at))));
+    for encoding in [Encoding::DELTA_LENGTH_BYTE_ARRAY, Encoding::DELTA_BYTE_ARRAY] {
+        for version in [WriterVersion::PARQUET_1_0, WriterVersion::PARQUET_2_0] {
+            let how = WriterProperties::builder().set_dictionary_enabled(false);
+            let how = how.set_encoding(encoding).set_writer_version(version);
+            let mut file = parquet::<ByteArrayType>("optional binary x (UTF8)", &texts, how);
+            assert_eq!(read(&file).read.rows, 300);
+            // The last list of lengths: blocks of 128 in 4 parts, and 300 in all.
+            let at = file.windows(5).rposition(|it| it == b"\x80\x01\x04\xac\x02").expect("there");
+            file[at + 3..][..HUGE.len()].copy_from_slice(HUGE);
+            assert!(refusal(file).contains("a page is damaged"));
+        }
+    }
+}
+
+#[test]
+fn values_of_parquet_that_cannot_be_shown_are_named() {
+    let column = "repeated int64 x (TIMESTAMP_MICROS)";
+    let file = parquet::<Int64Type>(column, &[i64::MAX], WriterProperties::builder());
+    assert!(read(file).rows.contains("out of range"));
+    let column = "optional binary x (DECIMAL(2000000000, 2000000000))";
+    let file = parquet::<ByteArrayType>(column, &[vec![1].into()], WriterProperties::builder());
+    assert!(refusal(file).contains("found 2000000000 decimals, expected at most 1000"));
+}
+
+#[test]
+fn rows_of_a_workbook_count_each_time_that_their_numbers_go_up() {
+    let far = "<c><v>1</v></c></row><row r='60000000'><c><v>2</v></c></row><row r='1'>";
+    let last = "</row><row r='60000000'><c><v>3</v></c>";
+    assert!(refusal(workbook(&[far, far, last])).contains("more than 100000000 cells"));
+}
