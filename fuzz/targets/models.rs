@@ -1,0 +1,74 @@
+//! GGUF, and the manifests of checkpoints.
+
+#![no_main]
+
+extern crate self as inference;
+extern crate self as store;
+
+#[path = "../../training/algorithms/src/import"]
+mod import {
+    use crate::Format;
+    use crate::error::AlgorithmError;
+
+    pub mod gguf;
+
+    cohort_fuzz::items!(
+        "training/algorithms/src/import/mod.rs",
+        "struct ForeignModel",
+        "trait ForeignTensors"
+    );
+}
+
+#[path = "../../checkpoint/src"]
+mod checkpoint {
+    pub mod format;
+    pub mod restore {
+        pub mod reshard;
+    }
+}
+
+#[path = "../../store/src/keys.rs"]
+mod keys;
+#[path = "../../compute/inference/src/format.rs"]
+mod weights;
+
+mod upload {
+    cohort_fuzz::items!("store/src/upload.rs", "fn stored_bytes_max");
+}
+
+mod error {
+    pub enum AlgorithmError {
+        Model { path: String, message: String },
+    }
+}
+
+use self::checkpoint::{format, restore};
+use self::format::manifest::Manifest;
+use self::weights::Format;
+
+struct StoreError;
+
+impl StoreError {
+    fn corrupt(_key: &str, _problem: String) -> Self {
+        Self
+    }
+}
+
+cohort_fuzz::fuzz!(read);
+
+fn read(bytes: &[u8]) {
+    if let Ok(mut model) = import::gguf::open_gguf(cohort_fuzz::INPUT.as_ref()) {
+        for (name, shape) in model.tensors.list() {
+            if let Ok(values) = model.tensors.read(&name) {
+                assert_eq!(values.len(), shape.iter().product::<usize>());
+            }
+        }
+    }
+    let Ok(key) = serde_json::from_slice(bytes).map(|it: Manifest| it.key()) else { return };
+    if let Ok(manifest) = Manifest::parse(&key, bytes) {
+        let _ = (manifest.stored_bytes(), manifest.tensors().count());
+        assert!(
+            Manifest::parse(&key, &manifest.to_bytes().unwrap()).is_ok_and(|it| it == manifest)
+        );
+    }
+}
