@@ -121,6 +121,9 @@ class Cluster:
             self.run(["login", *self.grpc], user=user, given=self.keys[user])
 
     def close(self) -> None:
+        # uv passes a signal on that this script has got, too. That must not leave processes behind.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, signal.SIG_IGN)
         for process in self.processes.values():
             process.send_signal(signal.SIGCONT)
         # The workers first, while a leader can hear of the end of their tasks.
