@@ -143,7 +143,7 @@ def measure(arguments: argparse.Namespace, tables: list[str]) -> None:
     if missing:
         # The first search of a host installs its packages.
         with tempfile.TemporaryDirectory() as folder:
-            run(tables[0], "Cohort", "--seconds=10", f"--keep={folder}")
+            run(tables[0], "Cohort", f"--keep={folder}")
     with ThreadPoolExecutor(free.qsize()) as pool:
         list(pool.map(lambda pair: run(*pair), missing))
 
