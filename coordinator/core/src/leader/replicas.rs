@@ -230,7 +230,16 @@ impl Leader {
                 is_ready: endpoint.status.replicas.contains_key(&place.rank),
             })
             .collect();
+        let is_settled = seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
+        let old = seen.iter().find(|seen| !seen.is_current);
+        let replaced = old.filter(|_| seen.iter().any(|seen| seen.is_current));
         match next(&seen, spec.replicas() as usize) {
+            // Only a replica that replaces another may exceed the quota. Otherwise a new model would bring further ones.
+            Next::Start if replaced.is_some() && self.exceeds_quota(endpoint) => {
+                if let Some(old) = replaced.filter(|_| is_settled) {
+                    self.retire_replica(draft, endpoint, old.rank);
+                }
+            }
             Next::Start if endpoint.back_off(self.now).is_none() => {
                 // Missing replicas come before the queue; one more than needed does not.
                 let is_short = seen.len() < spec.replicas() as usize;
@@ -240,8 +249,6 @@ impl Leader {
                 } else {
                     None
                 };
-                let is_settled =
-                    seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
                 match roomiest {
                     Some(worker) => self.add_replica(draft, endpoint, spec, worker),
                     // In the queue, it says what it lacks, and elastic jobs give way to it.

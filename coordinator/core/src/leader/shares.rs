@@ -269,6 +269,13 @@ impl Leader {
         workload.each().fits(quota, spares.fold(used, Add::add))
     }
 
+    /// Whether the quota is a limit for a workload that runs, and its project uses more than that.
+    pub(super) fn exceeds_quota(&self, workload: &Workload) -> bool {
+        let quota = self.quota(workload.project());
+        let used = || self.usage().limited(workload, quota);
+        !quota.is_empty() && used().is_some_and(|used| used.fits(quota, Amount::default()) == 0)
+    }
+
     /// Refuses a workload that the quota could never guarantee: it might wait for ever. `model`: what it serves.
     pub(super) fn check_quota(
         &self,

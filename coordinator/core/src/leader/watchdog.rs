@@ -290,7 +290,15 @@ impl Leader {
     ) {
         let now = self.now;
         let current = self.index.get(name).filter(|job| job.generation() == generation);
-        let places = current.map(|job| job.gang().to_vec()).unwrap_or_default();
+        let places = Vec::from_iter(current.into_iter().flat_map(|job| job.places().cloned()));
+        // The ranks that have finished have no flight log either, but nobody waits for them.
+        let suspect = match current.is_some_and(|job| !job.status.completed.is_empty()) {
+            true => {
+                let left = || places.iter().map(|place| place.rank);
+                left().find(|rank| Some(*rank) == suspect).or_else(|| left().next())
+            }
+            false => suspect,
+        };
         let only_reports =
             current.is_some_and(|it| it.job().is_none_or(|job| job.only_reports_hangs()));
         let waits = |gang: &&mut Gang| gang.pace.asked.is_some() && gang.generation == generation;

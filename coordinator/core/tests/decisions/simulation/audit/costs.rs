@@ -209,7 +209,10 @@ fn places(Workload { spec, status, .. }: &Workload<Spec>) -> usize {
         && !status.stop_asked;
     match spec {
         _ if !goes_on => 0,
-        Spec::Replicas(spec) => status.gang.len().min(spec.replicas() as usize),
+        Spec::Replicas(spec) => {
+            let new = status.gang.iter().filter(|place| spec.is_for(place)).count();
+            new.max(status.gang.len() - new).min(spec.replicas() as usize)
+        }
         _ if status.model.is_some() => 0,
         _ => status.gang.len() - status.completed.len(),
     }

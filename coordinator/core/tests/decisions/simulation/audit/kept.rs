@@ -114,8 +114,14 @@ impl Audit {
         self.reach.note("expired", has_expired && !is_deleted);
         assert!(!it.runs(), "deleted while it runs: `{key}`");
         assert!(key.kind != "model" || !self.book.is_used(it), "deleted while in use: `{key}`");
-        // The replicas of an endpoint that has stopped stay, with their logs.
-        let is_orphan = |child: &&Known| is_deleted || !child.has_ended;
+        // The replicas of an endpoint that has stopped stay, with their logs. Another project may take its name.
+        let takes_children = is_deleted
+            && !(key.kind == "endpoint"
+                && desired == Desired::Stopped
+                && commit.asked(key).is_none());
+        let is_orphan = |child: &&Known| {
+            !child.has_ended || takes_children && child.record.project == it.record.project
+        };
         let orphan = self.book.children(key).find(is_orphan).map(|child| &child.key);
         assert!(orphan.is_none(), "a {} leaves an orphan: `{key}`, {orphan:?}", key.kind);
     }

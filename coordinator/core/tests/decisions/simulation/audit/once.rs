@@ -199,7 +199,9 @@ impl Audit {
                 trigger.record.desired != Desired::Running
                     || commit.changed().any(|(_, it)| it.key == trigger.key)
             });
-            assert!(is_counted || commit.asked(&event.key).is_some(), "lost: `{}`", event.key);
+            let is_asked =
+                commit.asked(&event.key).is_some() || event.record.desired != Desired::Running;
+            assert!(is_counted || is_asked, "lost: `{}`", event.key);
         }
         for trigger in self.book.of_kind("trigger") {
             let former = commit.changed().find(|(_, it)| it.key == trigger.key);

@@ -77,7 +77,8 @@ impl World {
             Command::Undrain { worker } => (worker, false),
             _ => return,
         };
-        self.workers.get_mut(name.as_str()).expect("a worker").asked_to_drain = drains;
+        let worker = self.workers.get_mut(name.as_str()).expect("a worker");
+        worker.asked_to_drain = drains && worker.is_known;
     }
 
     /// `None`: it needs a model, and there is none.

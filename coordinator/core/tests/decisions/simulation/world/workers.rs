@@ -30,6 +30,8 @@ pub struct Worker {
     late: Option<bool>,
     /// A client was told that it is to drain, and not since that it is not.
     pub asked_to_drain: bool,
+    /// A leader has accepted this incarnation. Until then, requests are about the former one.
+    pub is_known: bool,
     /// It was told to check its host, and the check has not passed.
     unhealthy: Option<String>,
     /// When a leader last had a word of it.
@@ -310,7 +312,8 @@ impl World {
             CoordinatorMessage::Drain { .. } => self.drain(name, true),
             CoordinatorMessage::Undrain => self.drain(name, false),
             CoordinatorMessage::Check { request, .. } => self.check_host(name, request),
-            CoordinatorMessage::Welcome { .. } | CoordinatorMessage::Stacks { .. } => {}
+            CoordinatorMessage::Welcome { .. } => worker.is_known = true,
+            CoordinatorMessage::Stacks { .. } => {}
             CoordinatorMessage::Offload { .. } | CoordinatorMessage::Upload { .. } => {
                 panic!("the core sends no such order")
             }
