@@ -14,7 +14,7 @@ use super::gang::Why;
 use super::goodput::count_redone_steps;
 use super::index::Job;
 use super::presence::Presence;
-use super::train::LEADER_CHANGED;
+use super::train::{LEADER_CHANGED, saved_at};
 use super::workers::{Stage, Task};
 use crate::draft::Draft;
 use crate::text::trains_with;
@@ -44,11 +44,12 @@ impl Leader {
         if self.regroup_job(draft, job, Why::Broken(why.to_owned())) {
             return;
         }
-        let reason = format!("{why}; the ranks are started again");
-        self.change(draft, &job, |status| {
-            status.phase = Phase::Queued;
-            status.reason = reason.clone();
-        });
+        let reason = match job.status.stop_asked {
+            true => format!("{why}; stopped {}", saved_at(&job.status)),
+            false => format!("{why}; the ranks are started again"),
+        };
+        let now = self.now;
+        self.change(draft, &job, |status| leave_gang(status, Phase::Queued, reason.clone(), now));
         draft.note(&job.id, job.generation(), None, reason);
         self.forget_secret(draft, &job);
     }

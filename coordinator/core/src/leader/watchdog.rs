@@ -292,12 +292,11 @@ impl Leader {
         let current = self.index.get(name).filter(|job| job.generation() == generation);
         let places = Vec::from_iter(current.into_iter().flat_map(|job| job.places().cloned()));
         // The ranks that have finished have no flight log either, but nobody waits for them.
-        let suspect = match current.is_some_and(|job| !job.status.completed.is_empty()) {
-            true => {
-                let left = || places.iter().map(|place| place.rank);
-                left().find(|rank| Some(*rank) == suspect).or_else(|| left().next())
-            }
-            false => suspect,
+        let is_late = current.is_some_and(|job| !job.status.completed.is_empty())
+            && places.iter().all(|place| Some(place.rank) != suspect);
+        let (suspect, text) = match places.first().filter(|_| is_late) {
+            Some(late) => (Some(late.rank), "it does not end, and others have finished".into()),
+            None => (suspect, text),
         };
         let only_reports =
             current.is_some_and(|it| it.job().is_none_or(|job| job.only_reports_hangs()));

@@ -1,7 +1,7 @@
 //! Turns the events that wait into runs or deliveries, the oldest first. One that fails is tried again later, while those
 //! behind it go on.
 
-use api::records::Phase;
+use api::records::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -64,7 +64,11 @@ pub(super) fn advance(
     let RecordOf::<Trigger> { id, spec, status, created_ms, revision, .. } = trigger;
     let (now, waiting) = (view.now.0, Event::waiting(view.records(), id));
     let tried = &waiting[..waiting.len().min(TRIED_MAX)];
-    let read = |key: &RecordKey| view.get::<RecordOf<Event>>(&key.kind, &key.id);
+    // An event that a user has deleted stays while the archive cannot be read. Deleting it again would not remove it.
+    let read = |key: &RecordKey| {
+        let event = view.get::<RecordOf<Event>>(&key.kind, &key.id);
+        event.filter(|event| event.desired == Desired::Running)
+    };
     status.waiting = waiting.len();
     status.retries.retain(|id, _| tried.iter().any(|key| key.id == *id));
     let lost = Event::key(id, Event::LOST);
@@ -116,6 +120,9 @@ pub(super) fn advance(
                 Overlap::Replace => tried.len().min(waiting.len() - 1),
                 _ => 0,
             };
+            if tried[..left_out].iter().any(|key| read(key).is_none()) {
+                return None;
+            }
             tried[..left_out].iter().for_each(|key| queue.remove(key));
             queue.status.runs.overlapped += left_out as u64;
             if left_out > 0 {

@@ -12,7 +12,7 @@ mod workers;
 use std::collections::BTreeMap;
 
 use api::protocol::command::Command;
-use coordinator_core::Input;
+use coordinator_core::{Input, Millis};
 
 use self::clients::Clients;
 use self::commits::Commits;
@@ -27,6 +27,9 @@ use crate::support::Shell;
 
 /// The simulation begins shortly before midnight, because costs are kept by the day.
 const START_MS: u64 = 86_400_000 - 20_000;
+
+/// After this time, the leader looks again at a record that could not read the archive.
+const RETRY_MS: u64 = 1_000;
 
 pub struct World {
     pub shell: Shell,
@@ -46,6 +49,8 @@ pub struct World {
     sessions: u64,
     /// The ranks on `w3` compute otherwise than the others.
     is_mixed: bool,
+    /// By this time, the leader has tried again what needed the index.
+    caught_up: Millis,
     /// No more faults.
     is_resting: bool,
 }
@@ -66,6 +71,7 @@ impl World {
             workers: BTreeMap::new(),
             sessions: 0,
             is_mixed: false,
+            caught_up: Millis(0),
             is_resting: false,
         }
     }
@@ -130,7 +136,7 @@ impl World {
             "diagnose" => self.diagnose(),
             "collect" => self.collect_garbage(),
             "archive" => self.archive(),
-            "index" => self.shell.is_behind = rest == "behind",
+            "index" => self.set_index(rest == "behind"),
             "retention" => self.keep_for(number()),
             // Raft.
             "slow" => self.slow_down(),
@@ -159,7 +165,7 @@ impl World {
         self.shell.now = self.shell.now.plus(milliseconds);
         self.send_heartbeats();
         self.feed(Input::Tick);
-        if self.commits.are_done() && !self.shell.is_behind {
+        if self.commits.are_done() && !self.shell.is_behind && self.shell.now >= self.caught_up {
             self.audit.check_after_tick(self.shell.now);
         }
     }
@@ -173,6 +179,12 @@ impl World {
     fn archive(&mut self) {
         self.commit_all();
         self.shell.archive().into_iter().for_each(|input| self.feed(input));
+    }
+
+    fn set_index(&mut self, is_behind: bool) {
+        if std::mem::replace(&mut self.shell.is_behind, is_behind) {
+            self.caught_up = self.shell.now.plus(RETRY_MS);
+        }
     }
 
     fn keep_for(&mut self, milliseconds: u64) {

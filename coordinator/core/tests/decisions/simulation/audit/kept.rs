@@ -60,7 +60,10 @@ impl Audit {
         let is_allowed = match new.desired {
             same if same == old.desired => true,
             _ if old.desired == Desired::Deleted => false,
-            Desired::Running => new.revision > old.revision,
+            // The program of a run that was stopped may still log how it has ended.
+            Desired::Running => {
+                new.revision > old.revision || matches!(commit.asked(key), Some(Command::Log(_)))
+            }
             Desired::Stopped => commit.request.is_some() || after.parent.is_some(),
             Desired::Deleted => self.may_delete(commit, after),
         };

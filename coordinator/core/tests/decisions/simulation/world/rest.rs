@@ -40,7 +40,8 @@ impl World {
     pub(super) fn rest(&mut self) {
         self.tell(|| "---- the faults end".into());
         self.commit_all();
-        (self.is_resting, self.shell.is_behind) = (true, false);
+        self.is_resting = true;
+        self.set_index(false);
         self.worker_names().into_iter().for_each(|name| self.thaw(name));
         self.pass(0);
         self.settle(Self::let_work_end, Self::unfinished);
