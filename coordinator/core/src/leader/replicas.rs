@@ -130,6 +130,15 @@ impl Leader {
         if !ended.is_empty() {
             return self.replicas_ended(draft, endpoint, spec, &ended);
         }
+        // Orders to stop that were lost with a session. A worker that leaves stops its replicas itself.
+        for place in &presence.present {
+            if self.gangs.get(&endpoint.id).is_some_and(|gang| gang.is_leaving(place.rank))
+                && self.task(endpoint, place).is_some_and(|task| !task.stop_sent && !task.kill_sent)
+                && self.workers.get(&place.worker).is_some_and(|worker| !worker.is_leaving)
+            {
+                self.retire_replica(draft, endpoint, place.rank);
+            }
+        }
         let address = |place: &Placement| {
             let task = self.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
             Some((place.rank, task.address?))
