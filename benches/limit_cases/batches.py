@@ -4,7 +4,7 @@ from typing import Any
 
 from .rig import ROLE, Cluster, Refused
 from .samples import MIB, flags, handler, many_files
-from .table import MOST, refuses, row, section, untried
+from .table import MOST, refuses, row, section, tested, untried
 
 section("Labeling jobs")
 TWO = "--classes=a,b"
@@ -109,6 +109,7 @@ row("retries")
 refuses("10", MOST, lambda c, n: transform(c, f"--retries={n}"))
 row("filter")
 refuses("1,024", MOST, lambda c, n: transform(c, "--input-filter=" + "$[0]".ljust(n)))
+tested("8 MiB", "api/src/json_path.rs", "a_path_cannot_multiply_its_document")
 
 section("Optimisation")
 

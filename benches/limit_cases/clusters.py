@@ -232,6 +232,9 @@ row("job.toml")
 refuses("1 MiB", "{n} bytes", lambda c, n: c.cli("submit", padded(c, "run.command = 'true'", n)))
 refuses("1 MiB", "{n} bytes", lambda c, n: c.cli("jobs --config", padded(c, c.settings(), n)))
 
+row("parts of a key")
+tested("80", "api/job/src/job/overrides.rs", "a_key_with_very_many_parts_is_refused")
+
 row("name of an experiment")
 refuses("1 to 500", "500", lambda c, n: c.mlflow("experiments/create", name="é" * n))
 

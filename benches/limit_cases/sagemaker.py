@@ -11,7 +11,7 @@ from typing import Any
 
 from .rig import ROLE, Cluster
 from .samples import MIB, ended, size, train, training_job, words
-from .table import MOST, keeps, refuses, row, section, untried
+from .table import MOST, keeps, refuses, row, section, tested, untried
 
 section("SageMaker's API")
 
@@ -110,6 +110,7 @@ refuses(
 refuses("4 MiB", "{n}", text, at="passes")
 row("unpacked archive")
 refuses("256 GiB", "more than {n}", archive, at="passes")
+tested("16 MiB", "store/src/archive.rs", "a_long_name_does_not_fill_the_memory")
 row("tags of a resource")
 refuses("50", MOST, add_tags)
 row("creation or update")
@@ -248,5 +249,11 @@ refuses("1 MiB", "more than {n}", results, at="untried")
 row("a JSON file")
 READS = "[steps.b]\ncondition = '{steps.a.files.f.a} == 1'"
 refuses("16 MiB", MOST, lambda c, n: pipeline(c, writes(c.file('{"a": 1}'.ljust(n))) + READS))
+row("what the placeholders")
+tested(
+    "16 MiB",
+    "coordinator/core/src/kinds/pipeline/expression.rs",
+    "expressions_cannot_multiply_their_values",
+)
 row("the answer to a callback")
 refuses("64 KiB", MOST, lambda c, n: callback(c, n - 100), step=100)

@@ -160,6 +160,12 @@ refuses(
 )
 row("file of JSON lines")
 refuses("16 GiB", "longer than {n}", long_table, at="untried", is_slow=True)
+row("digits after the point")
+tested(
+    "1,000",
+    "store/dialect/tests/tables/damaged.rs",
+    "values_of_parquet_that_cannot_be_shown_are_named",
+)
 row("classes")
 refuses("65,536", "more than {n} labels", lambda c, n: labels(c, words(n)))
 refuses("256", MOST, lambda c, n: labels(c, ["a", "b" * n]))
