@@ -42,7 +42,8 @@ impl ChunkReader for Chunk {
     fn get_read(&self, start: u64) -> Result<Self::T> {
         let mut reader = self.0.get_read(start)?;
         let mut header = reader.fill_buf()?;
-        let mut next = || header.split_off_first().filter(|it| **it == 0x15).and(varint(&mut header));
+        let mut next =
+            || header.split_off_first().filter(|it| **it == 0x15).and(varint(&mut header));
         match [next(), next(), next()].map(|it| it.map(|it| u64::from(it as u32 >> 1))) {
             [Some(..4), Some(size), Some(stored)] if self.1 && size > (stored + (1 << 20)) << 8 => {
                 Err(damaged())

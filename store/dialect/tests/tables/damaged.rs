@@ -18,8 +18,8 @@ const HUGE: &[u8] = b"\xfe\xff\xff\xff\x0f";
 /// One value in each row.
 fn parquet<T: DataType>(column: &str, values: &[T::T], how: WriterPropertiesBuilder) -> Vec<u8> {
     let schema = parse_message_type(&format!("message m {{ {column}; }}")).expect("valid");
-    let mut file =
-        SerializedFileWriter::new(Vec::new(), Arc::new(schema), Arc::new(how.build())).expect("new");
+    let mut file = SerializedFileWriter::new(Vec::new(), Arc::new(schema), Arc::new(how.build()))
+        .expect("new");
     let mut group = file.next_row_group().expect("a group");
     let mut column = group.next_column().expect("written").expect("a column");
     let (defined, repeated) = (vec![1; values.len()], vec![0; values.len()]);
