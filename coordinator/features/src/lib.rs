@@ -17,12 +17,14 @@ mod flusher;
 mod group;
 mod groups;
 mod journal;
+mod layout;
 mod offline;
 mod online;
 mod options;
 mod rules;
 mod schema;
 mod session;
+mod table;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -30,6 +32,7 @@ mod values;
 mod writer;
 
 pub use error::Error;
-pub use groups::Groups;
+pub use groups::{Groups, parse_request};
 pub use online::ValkeyAddress;
 pub use options::Options;
+pub use table::split_table;

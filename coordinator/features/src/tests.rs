@@ -185,6 +185,7 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
             json!({ "put": [{ "id": 3, "time": 1, "m": null }] }),
             "row 7: feature group `g` has no feature \"m\"",
         ),
+        (json!({ "put": [good, 5] }), "row 8: cannot read the record"),
         (json!({ "put": [good], "update": [{ "id": 3 }] }), "row 8: there is no record \"3\""),
         (
             json!({ "put": [good], "update": [{ "id": 1, "time": 1 }] }),

@@ -35,6 +35,16 @@ pub(crate) fn typed(feature: &Feature, value: Value) -> Result<Value, String> {
     Ok(Value::Array(elements))
 }
 
+/// Whether it is certain that [`typed`] accepts a value, and leaves it as it is.
+pub(crate) fn is_typed(feature: &Feature, value: &Value) -> bool {
+    feature.collection.is_none()
+        && match feature.kind {
+            FeatureType::String => value.is_string(),
+            FeatureType::Integer => value.is_i64(),
+            FeatureType::Float => value.is_f64(),
+        }
+}
+
 fn single(kind: FeatureType, value: Value) -> Result<Value, String> {
     let (number, expected) = match kind {
         FeatureType::String if value.is_string() => return Ok(value),
@@ -74,7 +84,8 @@ pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
         let time = text.parse::<Timestamp>().ok().filter(|_| is_plain_time(text));
         return time.map(|time| time.as_nanosecond()).filter(is_in_range).ok_or_else(|| {
             let example = "2024-01-31T23:59:59Z or 2024-01-31T23:59:59.25+01:00";
-            format!("found {}, expected a time such as {example}", shown(value))
+            let found = shown(value);
+            format!("found {found}, expected a time such as {example}, in the years 1 to 9999")
         });
     }
     let nanoseconds = |seconds: f64| {
@@ -88,7 +99,8 @@ pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
 
 /// ISO 8601 has many forms. Every reader of the offline store knows this one.
 fn is_plain_time(text: &str) -> bool {
-    let shape: String = text.chars().map(|it| if it.is_ascii_digit() { '0' } else { it }).collect();
+    let shape = text.bytes().map(|it| if it.is_ascii_digit() { b'0' } else { it }).collect();
+    let shape = String::from_utf8(shape).unwrap_or_default();
     let Some(rest) = shape.strip_prefix("0000-00-00T00:00:00") else { return false };
     let zone = rest.strip_prefix(".0").map_or(rest, |digits| digits.trim_start_matches('0'));
     matches!(zone, "Z" | "+00:00" | "-00:00") && &text[17..19] != "60"
@@ -130,7 +142,9 @@ mod tests {
             (String, json!("007"), Some(json!("007"))),
             (String, json!(7), None),
         ] {
-            assert_eq!(typed(&Feature::new("f", kind), given.clone()).ok(), stored, "{given}");
+            let feature = Feature::new("f", kind);
+            assert_eq!(typed(&feature, given.clone()).ok(), stored, "{given}");
+            assert_eq!(is_typed(&feature, &given), stored.as_ref() == Some(&given), "{given}");
         }
         let many = |collection, given| {
             typed(&Feature { collection: Some(collection), ..Feature::new("f", Float) }, given).ok()

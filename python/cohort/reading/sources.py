@@ -122,12 +122,22 @@ def of_clean(db: Database, found: table.Table, clean: Path) -> str:
         cell, has_zone = f"t{at}", column["type"] == "timestamp" and column.get("zone")
         types[cell] = "VARCHAR" if has_zone else TYPES[column["type"]]
         selected.append(aliased(at, zones.split(cell, zones.OFFSET) if has_zone else [cell]))
-    return db.keep(f"SELECT {', '.join(selected)} FROM {scan(clean, types)}")[0]
+    too_long = Refusal(f"a row has more than {LINE_BYTES_MAX >> 20} MiB: shorten or remove it")
+    try:
+        kept, rows = db.keep(f"SELECT {', '.join(selected)} FROM {scan(clean, types)}")
+    except duckdb.Error as error:
+        if re.search("Maximum line size of|The Parallel CSV Reader", str(error)):
+            raise too_long from None
+        raise
+    # DuckDB silently leaves out a last row that is longer than its buffer.
+    if rows < found.rows and clean.stat().st_size > LINE_BYTES_MAX:
+        raise too_long
+    return kept
 
 
 def trimmed(sql: str) -> str:
     # Twice as fast as trimming all.
-    has_space = f"starts_with({sql}, ' ') OR ends_with({sql}, ' ')"
+    has_space = f"{sql} = '' OR starts_with({sql}, ' ') OR ends_with({sql}, ' ')"
     return f"CASE WHEN {has_space} THEN nullif(trim({sql}), '') ELSE {sql} END"
 
 
@@ -147,7 +157,8 @@ def of_parquet(
             selected.append(aliased(at, cast(f"([{each}]::VARCHAR[])[file + 1]", column)))
             continue
         place = places[name] if name in places else cells[at]
-        sql, kind = typed(f"t{place}", list(stored.values())[place])
+        cell, held = f"t{place}", list(stored.values())[place]
+        sql, kind = (cell, "text") if held == "VARCHAR" else typed(cell, held)
         sql = trimmed(sql) if kind == "text" else sql
         sql = f"CAST({sql} AS {TYPES[column['type']]})"
         selected.append(aliased(at, [sql, zones.offset_in(zone, sql)] if zone else [sql]))

@@ -34,6 +34,8 @@ pub(super) struct Owners {
     parents: BTreeMap<RecordKey, RecordKey>,
     /// Who has read a record since its last change. An empty id stands for all records of the kind.
     readers: BTreeMap<RecordKey, BTreeSet<RecordKey>>,
+    /// The writes of this decision that concern no reader. Otherwise a new endpoint would make all others of its model due.
+    pub(super) notes: Vec<RecordKey>,
     due: BTreeSet<RecordKey>,
     wakes: BTreeMap<RecordKey, Millis>,
     /// Those whose last plan did not count.
@@ -73,11 +75,16 @@ impl Owners {
 
     /// Notes whom the writes of a decision concern.
     pub(super) fn written(&mut self, writes: &[Write]) {
+        let mut notes = std::mem::take(&mut self.notes);
         for write in writes {
             let (Write::Put { key, .. } | Write::Delete { key }) = write else { continue };
             let Some(kind) = kinds::named(&key.kind) else { continue };
-            for read in [key, &RecordKey::new(&key.kind, "")] {
-                self.due.extend(self.readers.remove(read).into_iter().flatten());
+            if let Some(at) = notes.iter().position(|note| note == key) {
+                notes.swap_remove(at);
+            } else {
+                for read in [key, &RecordKey::new(&key.kind, "")] {
+                    self.due.extend(self.readers.remove(read).into_iter().flatten());
+                }
             }
             self.due.extend(self.parents.get(key).cloned());
             // A record that is gone is looked at once more, so that its tasks end.
@@ -108,6 +115,14 @@ impl Owners {
             self.unlink(key);
         }
         !stays
+    }
+
+    /// Forgets the readers that have left Raft. What they have read may never be written again.
+    pub(super) fn forget_readers(&mut self, records: &Records) {
+        self.readers.retain(|_, readers| {
+            readers.retain(|reader| records.entry(&reader.kind, &reader.id).is_some());
+            !readers.is_empty()
+        });
     }
 
     /// Makes those due whose time has come.
@@ -207,5 +222,24 @@ impl Owners {
         let Some(Memory { observations, .. }) = memory else { return };
         while observations.pop_front_if(|old| time.since(old.time) > OBSERVED_MS).is_some() {}
         observations.push_back(Observation { time, child: child.id.clone(), values });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transaction::Transaction;
+
+    #[test]
+    fn a_reader_is_forgotten_when_it_has_left_raft() {
+        let [staying, gone] = ["staying", "gone"].map(|id| RecordKey::new("pipeline-run", id));
+        let [shared, own] = ["shared:1", "own:1"].map(|id| RecordKey::new("model", id));
+        let (mut owners, mut records) = (Owners::default(), Records::default());
+        let writes = vec![Write::Put { key: staying.clone(), json: b"{}".to_vec() }];
+        records.apply(1, &Transaction { writes, ..Transaction::default() });
+        owners.wait(&staying, [shared.clone()].into(), None);
+        owners.wait(&gone, [shared.clone(), own].into(), None);
+        owners.forget_readers(&records);
+        assert_eq!(owners.readers, BTreeMap::from([(shared, BTreeSet::from([staying]))]));
     }
 }

@@ -130,6 +130,15 @@ impl Leader {
         if !ended.is_empty() {
             return self.replicas_ended(draft, endpoint, spec, &ended);
         }
+        // Orders to stop that were lost with a session. A worker that leaves stops its replicas itself.
+        for place in &presence.present {
+            if self.gangs.get(&endpoint.id).is_some_and(|gang| gang.is_leaving(place.rank))
+                && self.task(endpoint, place).is_some_and(|task| !task.stop_sent && !task.kill_sent)
+                && self.workers.get(&place.worker).is_some_and(|worker| !worker.is_leaving)
+            {
+                self.retire_replica(draft, endpoint, place.rank);
+            }
+        }
         let address = |place: &Placement| {
             let task = self.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
             Some((place.rank, task.address?))
@@ -230,7 +239,16 @@ impl Leader {
                 is_ready: endpoint.status.replicas.contains_key(&place.rank),
             })
             .collect();
+        let is_settled = seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
+        let old = seen.iter().find(|seen| !seen.is_current);
+        let replaced = old.filter(|_| seen.iter().any(|seen| seen.is_current));
         match next(&seen, spec.replicas() as usize) {
+            // Only a replica that replaces another may exceed the quota. Otherwise a new model would bring further ones.
+            Next::Start if replaced.is_some() && self.exceeds_quota(endpoint) => {
+                if let Some(old) = replaced.filter(|_| is_settled) {
+                    self.retire_replica(draft, endpoint, old.rank);
+                }
+            }
             Next::Start if endpoint.back_off(self.now).is_none() => {
                 // Missing replicas come before the queue; one more than needed does not.
                 let is_short = seen.len() < spec.replicas() as usize;
@@ -240,8 +258,6 @@ impl Leader {
                 } else {
                     None
                 };
-                let is_settled =
-                    seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
                 match roomiest {
                     Some(worker) => self.add_replica(draft, endpoint, spec, worker),
                     // In the queue, it says what it lacks, and elastic jobs give way to it.

@@ -27,6 +27,8 @@ use crate::{jumpstart, keys};
 
 /// Why a request is refused before its caller is known.
 pub(super) const WRONG_KEY: &str = "the access key or the signature is wrong";
+/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
+pub(super) const XML_BYTES_MAX: usize = 4 << 20;
 pub(super) const COPY_SOURCE: &str = "x-amz-copy-source";
 /// Operations after which nobody sees a change.
 const PREPARATIONS: [&str; 4] =
@@ -357,6 +359,16 @@ impl S3Access for Access {
             uri: cx.uri(),
             headers: cx.headers(),
         };
+        let length = asked.headers.get("content-length").and_then(|it| it.to_str().ok());
+        // s3s would answer with an internal error, which clients repeat.
+        if matches!(asked.operation, "DeleteObjects" | "CompleteMultipartUpload")
+            && length.and_then(|it| it.parse::<usize>().ok()) > Some(XML_BYTES_MAX)
+        {
+            return Err(s3_error!(
+                MaxMessageLengthExceeded,
+                "the request has more than {XML_BYTES_MAX} bytes of XML: name fewer keys or parts"
+            ));
+        }
         visit.check(cx.credentials(), asked).await
     }
 
