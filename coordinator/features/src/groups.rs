@@ -142,7 +142,7 @@ impl Groups {
 /// Reads a request. Not generic, so that it is compiled at the level of this crate.
 ///
 /// # Errors
-/// If it is none.
+/// If the JSON is not a request.
 pub fn parse_request(json: &[u8]) -> serde_json::Result<Request> {
     serde_json::from_slice(json)
 }
