@@ -160,6 +160,10 @@ refuses(
 )
 row("file of JSON lines")
 refuses("16 GiB", "longer than {n}", long_table, at="untried", is_slow=True)
+row("levels of a schema")
+tested(
+    "200", "store/dialect/tests/tables/damaged.rs", "a_schema_of_parquet_is_nested_at_most_200_deep"
+)
 row("digits after the point")
 tested(
     "1,000",

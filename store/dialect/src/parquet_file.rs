@@ -17,6 +17,7 @@ use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use parquet::record::Field;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
 
+use crate::parquet_depth::{DEPTH_MAX, is_too_deep};
 use crate::parquet_pages::Pages;
 
 /// Digits after the point of a decimal. Writing one takes time with their square.
@@ -34,6 +35,10 @@ pub struct ParquetFile {
 impl ParquetFile {
     /// Reads the description at the end of a file.
     pub fn new(file: File) -> Result<Self> {
+        if is_too_deep(&file) == Some(true) {
+            let text = format!("its columns are nested more than {DEPTH_MAX} deep: flatten them");
+            return Err(ParquetError::General(text));
+        }
         let metadata = catch_unwind(|| ParquetMetaDataReader::new().parse_and_finish(&file))
             .map_err(|_| ParquetError::General("its description is damaged".into()))??;
         Ok(Self { file: Arc::new(file), metadata, index: None })

@@ -21,7 +21,7 @@ fn damaged() -> ParquetError {
     ParquetError::General("a page is damaged".into())
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let length = 1 + bytes.iter().position(|byte| byte & 128 == 0)?;
     Some(bytes.split_off(..length)?.iter().rfold(0, |all, byte| all << 7 | u64::from(byte & 127)))
 }

@@ -69,6 +69,20 @@ fn values_of_parquet_that_cannot_be_shown_are_named() {
 }
 
 #[test]
+fn a_schema_of_parquet_is_nested_at_most_200_deep() {
+    let nested = |groups: usize| {
+        let (open, close) = ("optional group g { ".repeat(groups), "; } ".repeat(groups));
+        let column = format!("{open} optional int64 x (TIMESTAMP(MICROS, true)) {close}");
+        let column = column.replace("} ;", "}") + " optional int64 y";
+        let schema = parse_message_type(&format!("message m {{ {column}; }}")).expect("valid");
+        let file = SerializedFileWriter::new(Vec::new(), Arc::new(schema), Arc::default());
+        let read = read_with(file.and_then(|it| it.into_inner()).expect("written"), json!({}));
+        read.is_err_and(|why| why.contains("nested more than 200 deep"))
+    };
+    assert!(!nested(199) && nested(200));
+}
+
+#[test]
 fn rows_of_a_workbook_count_each_time_that_their_numbers_go_up() {
     let far = "<c><v>1</v></c></row><row r='60000000'><c><v>2</v></c></row><row r='1'>";
     let last = "</row><row r='60000000'><c><v>3</v></c>";
