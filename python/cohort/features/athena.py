@@ -13,6 +13,7 @@ from sqlglot.errors import ErrorLevel, ParseError, SqlglotError
 from ..files import Refusal, files_in, shown
 from ..monitor.tables import paths
 from ..reading import literal, quoted
+from ..reading.sources import LINE_BYTES_MAX
 from .job import OWN_COLUMNS, Job, Json
 from .sql import prepare, tables
 
@@ -29,6 +30,8 @@ COLUMN_TYPES = {"STRING": "VARCHAR", "INT": "BIGINT"} | {
 # Athena's names of DuckDB's types, where they differ.
 RESULT_TYPES = {"hugeint": "bigint", "ubigint": "bigint", "struct": "row", "blob": "varbinary"}
 UNNAMED = "\x01"
+# Less than DuckDB's buffer.
+BUFFER_BYTES = 30_000_000
 MACROS = """
 SET integer_division = true;
 CREATE MACRO athena_between(unit, a, b) AS date_sub(unit, a, b);
@@ -119,8 +122,20 @@ def defined(statement: str) -> tuple[str, dict[str, str]]:
     return found[1], columns
 
 
+def check_rows(file: Path) -> None:
+    """DuckDB refuses long rows, but silently leaves out a last one that is longer than its buffer."""
+    if file.stat().st_size <= BUFFER_BYTES:
+        return
+    csv.field_size_limit(1 << 30)
+    with file.open(encoding="latin-1", newline="") as stream:
+        if any(sum(map(len, row)) > LINE_BYTES_MAX for row in csv.reader(stream)):
+            raise Refusal(f"a row has more than {LINE_BYTES_MAX >> 20} MiB: shorten or remove it")
+
+
 def scan(folder: Path, columns: dict[str, str]) -> str:
     """Reads what pandas has written, whatever the SDK says about quotes."""
+    for file in files_in(folder):
+        check_rows(file)
     types = ", ".join(f"{literal(name)}: {literal(kind)}" for name, kind in columns.items())
     return (
         f"FROM read_csv({paths(files_in(folder))}, columns = {{{types}}}, auto_detect = false, "

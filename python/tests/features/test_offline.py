@@ -6,6 +6,8 @@ import duckdb
 import pytest
 
 from cohort.features.__main__ import run
+from cohort.features.athena import scan
+from cohort.files import Refusal
 
 ODD = "a\"; DROP'--"
 
@@ -213,6 +215,12 @@ def test_the_sql_of_athena_keeps_its_meaning(do):
         ["ID", "id", "at", "year"],
         ["a", "b", "2.0", "4"],
     ]
+
+
+def test_a_long_last_row_of_a_data_frame_is_not_left_out(tmp_path):
+    (tmp_path / "rows.csv").write_text(f"1,a\n2,{'b' * (70 << 20)}\n")
+    with pytest.raises(Refusal, match="a row has more than 2 MiB"):
+        scan(tmp_path, {"n": "BIGINT", "text": "VARCHAR"})
 
 
 @pytest.mark.parametrize("kind", ["sql", "athena"])
