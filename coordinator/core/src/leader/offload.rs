@@ -17,14 +17,22 @@ use crate::transaction::RecordKey;
 const KIND: &str = "task-attempts";
 /// A task fails when so many attempts were cut off.
 const ATTEMPTS_MAX: u32 = 5;
+/// So many changes of the leader do not count against a task on a worker, which hardly causes them.
+const ELECTIONS_MAX: u32 = 50;
 
 /// How often the heavy task of the record with this kind and id was begun.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Attempts {
     kind: String,
     id: String,
     task: String,
     count: u32,
+    /// How many further ones a change of the leader has cut off.
+    #[serde(default)]
+    elections: u32,
+    /// Whether the last one ran on a worker.
+    #[serde(default)]
+    on_worker: bool,
 }
 
 fn key(owner: &RecordKey) -> RecordKey {
@@ -74,14 +82,18 @@ impl Leader {
     ) {
         let Some((owner, task)) = self.owners.task(ticket) else { return };
         self.owners.offloads.sessions.remove(&owner);
-        let former = self.owners.offloads.attempts.get(&owner).map_or(0, |it| it.count);
-        let count = former + u32::from(*attempt != Attempt::AfterError);
+        let last = self.owners.offloads.attempts.get(&owner);
+        let (former, elections) = last.map_or((0, 0), |it| (it.count, it.elections));
+        let is_excused = *attempt == Attempt::First
+            && last.is_some_and(|it| it.on_worker && it.elections < ELECTIONS_MAX);
+        let count = former + u32::from(*attempt != Attempt::AfterError && !is_excused);
         if count > ATTEMPTS_MAX {
             let last = match attempt {
                 Attempt::AfterLoss(why) => why,
                 _ => "the leader changed",
             };
-            let why = format!("gave up after {former} interrupted attempts; the last time, {last}");
+            let all = former + elections;
+            let why = format!("gave up after {all} interrupted attempts; the last time, {last}");
             self.owners.task_ended(ticket, Err(why));
             return draft.effect(Effect::CancelTask { ticket });
         }
@@ -90,9 +102,11 @@ impl Leader {
         if let Place::Worker(session, _) = &place {
             offloads.sessions.insert(owner.clone(), *session);
         }
-        if place != Place::Later && count > former {
-            let RecordKey { kind, id } = owner.clone();
-            let attempts = Attempts { kind, id, task, count };
+        let RecordKey { kind, id } = owner.clone();
+        let (elections, on_worker) =
+            (elections + u32::from(is_excused), matches!(place, Place::Worker(..)));
+        let attempts = Attempts { kind, id, task, count, elections, on_worker };
+        if place != Place::Later && offloads.attempts.get(&owner) != Some(&attempts) {
             draft.put(key(&owner), &attempts);
             offloads.attempts.insert(owner, attempts);
         }
