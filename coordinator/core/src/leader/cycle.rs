@@ -276,6 +276,9 @@ impl<'a> Cycle<'a> {
 
     /// Keeps room for a workload, if it has some as soon as those that are ending have ended.
     fn keep(&mut self, asks: &Asks, needs: u32, stay: Option<Stay>) -> bool {
+        if self.soon.get().is_none() && !self.leader.may_have_room_soon() {
+            return false;
+        }
         let fits = self.soon().iter().map(|at| (at.0, self.fits(at, asks, stay)));
         let free = fits.filter(|(_, tasks)| *tasks > 0).map(|(name, tasks)| (name.clone(), tasks));
         let gang = place(&free.collect(), needs);

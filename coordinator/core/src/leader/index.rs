@@ -155,6 +155,8 @@ pub(super) struct Index {
     placed: BTreeMap<Name, Workload>,
     /// The endpoints among them.
     endpoints: BTreeSet<Name>,
+    /// Those among them with more tasks than they need.
+    grown: BTreeSet<Name>,
     /// Those among them that give way to some workload of the usual priority, or have been preempted.
     yielding: BTreeSet<Name>,
     /// Those that wait for slots, by their projects.
@@ -199,6 +201,10 @@ impl Index {
             true => self.yielding.insert(workload.id.clone()),
             false => self.yielding.remove(&workload.id),
         };
+        match workload.gang().len() > workload.tasks().0 as usize && workload.is_placed() {
+            true => self.grown.insert(workload.id.clone()),
+            false => self.grown.remove(&workload.id),
+        };
         if workload.is_placed() {
             self.placed.insert(workload.id.clone(), workload.clone());
             if let Spec::Replicas(_) = workload.spec {
@@ -240,6 +246,11 @@ impl Index {
     /// Those whose tasks run or are about to.
     pub(super) fn active(&self) -> impl Iterator<Item = &Workload> {
         self.placed().filter(|workload| workload.phase().is_active())
+    }
+
+    /// Those that are placed with more tasks than they need.
+    pub(super) fn grown(&self) -> impl Iterator<Item = &Workload> {
+        self.grown.iter().filter_map(|id| self.placed.get(id))
     }
 
     pub(super) fn has_yielding(&self) -> bool {

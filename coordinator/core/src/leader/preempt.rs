@@ -165,7 +165,7 @@ impl Leader {
                     false => !is_own && (is_lower || claim.is_guaranteed) && borrows(),
                 }
         };
-        let running = self.index.active().filter(|workload| workload.phase() == Phase::Running);
+        let running = self.index.grown().filter(|workload| workload.phase() == Phase::Running);
         let surplus = running.filter(|workload| workload.is_group()).filter_map(|job| {
             let ranks = (job.gang().len() as u32).saturating_sub(job.tasks().0);
             (ranks > 0 && !job.is_ending() && gives(job)).then_some((&job.id, ranks))

@@ -95,13 +95,21 @@ impl Shapes {
 
 /// What the cluster could run beside its endpoints.
 #[derive(Default)]
-pub(super) struct Capacity(OnceCell<Vec<Room>>, Shapes);
+pub(super) struct Capacity {
+    first: OnceCell<Option<Room>>,
+    all: OnceCell<Vec<Room>>,
+    shapes: Shapes,
+}
 
 impl Capacity {
     /// Whether the workload could run once the others have ended.
     pub(super) fn could_run(&mut self, leader: &Leader, workload: &Workload) -> bool {
-        let rooms = self.0.get_or_init(|| leader.rooms_beside_endpoints());
-        workload.tasks().0 <= self.1.fit(&workload.asks(), rooms.iter())
+        let (asks, needs) = (workload.asks(), workload.tasks().0);
+        // Most workloads need only one worker.
+        let first = self.first.get_or_init(|| leader.rooms_beside_endpoints().next());
+        let all = || self.all.get_or_init(|| leader.rooms_beside_endpoints().collect());
+        first.as_ref().is_some_and(|room| needs <= room.fits(&asks))
+            || needs <= self.shapes.fit(&asks, all().iter())
     }
 }
 

@@ -291,6 +291,13 @@ impl Leader {
         filled.collect()
     }
 
+    /// Whether [`Self::rooms_soon`] can have a free slot. This takes much less time than they do.
+    pub(super) fn may_have_room_soon(&self) -> bool {
+        self.workers.iter().any(|(name, worker)| {
+            worker.resources.endpoint_slots > 0 || self.usage.tasks_on(name) < worker.slots as usize
+        })
+    }
+
     /// How many tasks that need this would fit on all workers if they were empty.
     pub(super) fn fit_in_all(&self, asked: &Asks) -> u32 {
         self.expected().map(|worker| self.room_of(worker).fits(asked)).sum()
@@ -298,24 +305,24 @@ impl Leader {
 
     /// The same in [`Self::rooms_beside_endpoints`].
     pub(super) fn fit_beside_endpoints(&self, asked: &Asks) -> u32 {
-        self.rooms_beside_endpoints().iter().map(|room| room.fits(asked)).sum()
+        self.rooms_beside_endpoints().map(|room| room.fits(asked)).sum()
     }
 
     /// What is free beside the endpoints, which do not end by themselves, and the apps in endpoint slots.
-    pub(super) fn rooms_beside_endpoints(&self) -> Vec<Room> {
+    pub(super) fn rooms_beside_endpoints(&self) -> impl Iterator<Item = Room> {
         let has_slots = self.all_have_endpoint_slots();
-        let stays = |task: &TaskId| {
+        let stays = move |task: &TaskId| {
             self.index.is_endpoint(&task.workload)
                 || has_slots && self.index.get(&task.workload).is_some_and(|it| it.asks().is_small)
         };
-        let room = |worker: &Worker| {
+        let room = move |worker: &Worker| {
             let mut room = self.room_of(worker);
             for (id, task) in worker.tasks.iter().filter(|(id, _)| stays(id)) {
                 room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
             }
             room
         };
-        self.expected().map(room).collect()
+        self.expected().map(room)
     }
 
     /// Workers that are disconnected or being checked count: they are expected back soon.

@@ -138,6 +138,10 @@ impl Usage {
         }
     }
 
+    pub(super) fn tasks_on(&self, worker: &Name) -> usize {
+        self.workers.get(worker).map_or(0, Vec::len)
+    }
+
     /// The projects that run something.
     pub(super) fn projects(&self) -> impl Iterator<Item = &str> {
         self.projects.keys().map(String::as_str)
