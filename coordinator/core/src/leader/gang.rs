@@ -138,6 +138,8 @@ pub(super) struct Gang {
     pub(super) unknown_since: Option<Millis>,
     /// Since when each replica has accepted requests.
     pub(super) ready_since: BTreeMap<Rank, Millis>,
+    /// A replica was retired since the last one was added, as far as this leader knows.
+    pub(super) has_retired: bool,
     /// Ranks whose order to start was lost with a session.
     pub(super) lost_starts: BTreeSet<Rank>,
     /// Ranks on workers that are leaving. However these ranks end, it is not a failure.

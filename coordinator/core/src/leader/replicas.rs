@@ -241,9 +241,9 @@ impl Leader {
             .collect();
         let is_settled = seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
         let old = seen.iter().find(|seen| !seen.is_current);
-        let replaced = old.filter(|_| seen.iter().any(|seen| seen.is_current));
+        let replaced = old.filter(|_| !gang.has_retired && seen.iter().any(|seen| seen.is_current));
         match next(&seen, spec.replicas() as usize) {
-            // Only a replica that replaces another may exceed the quota. Otherwise a new model would bring further ones.
+            // Above the quota, each new replica replaces exactly one: an update neither grows nor shrinks the endpoint.
             Next::Start if replaced.is_some() && self.exceeds_quota(endpoint) => {
                 if let Some(old) = replaced.filter(|_| is_settled) {
                     self.retire_replica(draft, endpoint, old.rank);
@@ -359,6 +359,7 @@ impl Leader {
         }
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
             (gang.generation, gang.placed_at) = (generation, Some(self.now));
+            gang.has_retired = false;
         }
         let mut record = self.accounted(endpoint);
         let status = &mut record.status;
@@ -386,6 +387,7 @@ impl Leader {
             draft.deliver(session, &task, RankOrder::stop(reason));
             if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
                 gang.mark_leaving(rank, &place.worker);
+                gang.has_retired = true;
             }
         }
     }
