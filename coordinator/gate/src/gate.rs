@@ -44,8 +44,8 @@ pub trait Source: Send + Sync {
     fn is_leader(&self) -> bool;
     /// Whether it has heard from no leader for longer than `coordinator.cut_off_after`.
     fn is_cut_off(&self) -> bool;
-    /// Ends when they have all that the leader has committed by now; at once if there is no leader to ask.
-    fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    /// Ends when they have all that the leader has committed by now. False if there is no leader to ask.
+    fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>>;
 }
 
 /// The rights of a caller at one index of the log.
@@ -312,7 +312,8 @@ async fn patiently<T>(
     let mut decision = decide();
     while decision.is_err() && !source.is_leader() {
         if waited >= LAG_WAIT {
-            let is_current = timeout(LEADER_WAIT, source.catch_up()).await.is_ok();
+            let is_current =
+                source.is_cut_off() || timeout(LEADER_WAIT, source.catch_up()).await == Ok(true);
             let behind =
                 || Refused::unavailable("this coordinator is behind the leader: try again");
             return decide().map_err(|refused| if is_current { refused } else { behind() });
@@ -329,7 +330,7 @@ async fn patiently<T>(
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
+    use std::future::ready;
 
     use super::*;
 
@@ -360,9 +361,9 @@ mod tests {
             false
         }
 
-        fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
             self.is_current.store(self.can_catch_up, Ordering::Relaxed);
-            if self.can_catch_up { Box::pin(ready(())) } else { Box::pin(pending()) }
+            Box::pin(ready(self.can_catch_up))
         }
     }
 

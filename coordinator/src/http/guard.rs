@@ -50,7 +50,7 @@ impl Source for Newest {
         self.0.borrow().is_cut_off()
     }
 
-    fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
         let peers = self.1.borrow().clone();
         let caught_up = async move {
             let peers = peers?;
@@ -60,7 +60,7 @@ impl Source for Newest {
             let _ = applied.wait_for(|index| *index >= committed).await;
             Some(())
         };
-        Box::pin(async move { caught_up.await.unwrap_or_default() })
+        Box::pin(async move { caught_up.await.is_some() })
     }
 }
 
