@@ -1,4 +1,4 @@
-//! What the conditions of a filter mean. The index turns them into SQL for lists, and triggers apply them to single records.
+//! What the conditions of a filter mean. The index applies them to lists, and triggers to single records.
 
 mod cell;
 

@@ -10,7 +10,7 @@ use crate::rights::{NO_PROJECT, is_shared};
 /// Texts are sorted by so many bytes. It keeps cursors short.
 const KEY_BYTES_MAX: usize = 256;
 
-/// A value as it is sorted. SQLite and [`Key::compare`] have the same order: that of the variants, numbers together.
+/// A value as it is sorted: in the order of the variants, numbers together.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Key {
     /// A whole number.
@@ -19,7 +19,7 @@ pub enum Key {
     Real(f64),
     /// The beginning of a text.
     Text(String),
-    /// SQLite has no NaN, so it is stored as an empty blob.
+    /// It comes last.
     NaN,
 }
 

@@ -164,7 +164,7 @@ impl Leader {
     /// Watches a running gang: whether it makes progress, has the right size, and which ranks have completed.
     fn watch_gang(&mut self, draft: &mut Draft, job: Job<'_>, presence: &Presence) {
         let is_whole = presence.present.len() == job.gang().len();
-        // Rank 0 can hang while it writes the model, after the others have finished.
+        // A rank can hang after the others have finished.
         let is_watched = presence.present.len() + job.status.completed.len() == job.gang().len();
         if is_watched && self.watch_pace(draft, job) || is_whole && self.reshape_job(draft, job) {
             return;

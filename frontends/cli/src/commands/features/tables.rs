@@ -202,7 +202,7 @@ pub(super) async fn write(
     let sent = lanes.iter().map(|files| send(client, group, files, (only, false), &sum));
     let sent = futures::future::try_join_all(sent).await;
     let (records, historic) = sum.get();
-    let hint = format!("at least {records} rows were written, the oldest events first");
+    let hint = format!("at least {records} rows were written: repeat the load");
     sent.map_err(|error| error.with_hint(hint))?;
     let mut text = format!("wrote {} to `{group}`", api::count(records, "row"));
     if historic > 0 {
