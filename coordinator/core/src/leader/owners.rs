@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::ids::Name;
-use api::records::{Record, Reference};
+use api::records::{Desired, Record, Reference};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
@@ -54,8 +54,9 @@ impl Owners {
         for kind in KINDS {
             for (key, found) in records.live(kind.name(), "") {
                 let record = serde_json::from_slice::<Record<IgnoredAny, IgnoredAny>>(&found.json);
+                let is_deleted = record.as_ref().is_ok_and(|it| it.desired == Desired::Deleted);
                 owners.link(key.clone(), record.ok().and_then(|record| record.parent).as_ref());
-                owners.due.extend(kind.is_active().then(|| key.clone()));
+                owners.due.extend((kind.is_active() || is_deleted).then(|| key.clone()));
             }
         }
         owners

@@ -291,6 +291,18 @@ impl Leader {
         filled.collect()
     }
 
+    /// Whether the other workloads on the worker of a place leave room for all places that this one has there.
+    pub(super) fn is_still_free(&self, workload: &Workload, place: &Placement) -> bool {
+        let Some(worker) = self.workers.get(&place.worker) else { return false };
+        let (mut room, asks) = (self.room_of(worker), workload.asks());
+        for (id, task) in worker.tasks.iter().filter(|(id, _)| id.workload != workload.id) {
+            room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
+        }
+        let here = workload.places().filter(|it| it.worker == place.worker);
+        room.fits(&asks) as usize >= here.count()
+            && place.gpus.iter().all(|gpu| room.gpus.contains(gpu))
+    }
+
     /// Whether [`Self::rooms_soon`] can have a free slot. This takes much less time than they do.
     pub(super) fn may_have_room_soon(&self) -> bool {
         self.workers.iter().any(|(name, worker)| {

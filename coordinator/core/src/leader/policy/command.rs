@@ -132,11 +132,14 @@ impl Leader {
     ) {
         let (now, is_saving) = (self.now, self.is_saving(&command.id));
         let mut presence = self.presence(command, now);
-        let Some(gang) = self.gangs.get_mut(&command.id) else { return };
-        if !gang.is_mine() && command.phase() == Phase::Starting {
-            // The former leader's orders may be lost. Processes that have ended are on record.
-            presence.unstarted.append(&mut presence.missing);
+        let is_inherited = self.gangs.get(&command.id).is_some_and(|gang| !gang.is_mine());
+        if is_inherited && command.phase() == Phase::Starting {
+            // The former leader's orders may be lost. Processes that have finished are on record. If it has given a place
+            // to another workload, it knew that the process was lost.
+            let is_kept = |place: &mut Placement| self.is_still_free(command, place);
+            presence.unstarted.extend(presence.missing.extract_if(.., is_kept));
         }
+        let Some(gang) = self.gangs.get_mut(&command.id) else { return };
         presence.note_ends(gang, &ended_unseen(), now);
         let runs = |place: &&Placement| !command.status.completed.contains(&place.rank);
         let leaves = command.gang().iter().filter(runs).find(|place| gang.is_leaving(place.rank));

@@ -40,6 +40,18 @@ fn gangs_keep_the_invariants_in_more_rounds() {
 }
 
 #[test]
+fn the_steps_of_former_failures_pass() {
+    let found = [
+        include_str!("found/deletion_waits_for_the_index.txt"),
+        include_str!("found/place_is_given_away.txt"),
+    ];
+    for text in found {
+        let (story, outcome) = shrink::tell(&plan::parse(text));
+        assert!(outcome.is_ok(), "{story}");
+    }
+}
+
+#[test]
 #[ignore = "benches/simulation.sh runs it"]
 fn many_seeds() {
     let grammar = Grammar::read();

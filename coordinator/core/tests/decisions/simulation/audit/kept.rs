@@ -31,7 +31,11 @@ impl Audit {
             Command::Stop { .. } => found.is_none_or(|it| match &it.workload {
                 Some(workload) if !workload.status.phase.is_terminal() => {
                     self.stopped.insert(key.clone());
-                    it.phase == Phase::Stopping || workload.status.stop_asked
+                    // The replicas follow their endpoint, which may have to wait for the index.
+                    let ends = |parent: &Known| parent.record.desired != Desired::Running;
+                    it.phase == Phase::Stopping
+                        || workload.status.stop_asked
+                        || key.kind == "replicas" && self.book.parent(it).is_some_and(ends)
                 }
                 Some(_) => true,
                 None => it.record.desired != Desired::Running,
@@ -107,7 +111,13 @@ impl Audit {
                 });
                 desired == Desired::Stopped || has_lost_host
             }
-            "invitation" => it.record.spec["expires_ms"].as_u64() <= Some(commit.now.0),
+            "invitation" => {
+                let spec = match &commit.request {
+                    Some((Command::Apply(apply), subject)) if subject == key => &apply.spec,
+                    _ => &it.record.spec,
+                };
+                spec["expires_ms"].as_u64() <= Some(commit.now.0)
+            }
             // With its user or its project.
             "key" => matches!(commit.request, Some((Command::Delete { .. }, _))),
             _ => has_expired,

@@ -18,7 +18,8 @@ impl Audit {
                 "tuning" => self.check_tuning(before, after),
                 "pipeline-run" => self.check_run(before, after),
                 "transform" | "optimization" | "labeling" if after.phase != before.phase => {
-                    let mut commands = self.book.children(&after.key);
+                    let removed = commit.removed().filter(|it| it.is_child_of(&after.key));
+                    let mut commands = self.book.children(&after.key).chain(removed);
                     let is_true = after.phase != Phase::Succeeded
                         || after.record.status["is_registered"] == true
                         || commands.any(|it| it.phase == Phase::Succeeded);

@@ -36,6 +36,8 @@ pub struct Worker {
     unhealthy: Option<String>,
     /// When a leader last had a word of it.
     heard: Option<Millis>,
+    /// For each of its tasks, the generation that the workload had reached when the worker came back after its lease.
+    missed: BTreeMap<TaskId, api::ids::Generation>,
     pub tasks: BTreeMap<TaskId, Process>,
     pub facts: VecDeque<(TaskId, TaskEvent)>,
     /// Delivered in this session; the acknowledgement may be lost with it.
@@ -119,6 +121,13 @@ impl World {
         self.cut(name);
         self.sessions += 1;
         let (session, now, host) = (SessionId(self.sessions), self.shell.now, host(name));
+        if self.workers[name].heard.is_some_and(|it| now.since(it) > LEASE_MS) {
+            let reached = |task: &TaskId| {
+                Some((task.clone(), self.audit.book.workload(&task.workload)?.status.generation))
+            };
+            let missed = self.workers[name].tasks.keys().filter_map(reached).collect();
+            self.worker(name).missed = missed;
+        }
         let worker = self.worker(name);
         (worker.session, worker.heard) = (Some(session), Some(now));
         let hello = WorkerHello {
@@ -403,7 +412,9 @@ impl World {
         }
         for (name, worker) in &self.workers {
             let is_guarded = worker.heard.is_some_and(|it| self.shell.now.since(it) <= LEASE_MS);
-            for older in worker.tasks.keys().filter(|_| is_guarded) {
+            // A generation that has begun without it goes on.
+            let is_known = |older: &&TaskId| worker.missed.get(*older) != Some(&task.generation);
+            for older in worker.tasks.keys().filter(|_| is_guarded).filter(is_known) {
                 assert!(
                     older.workload != task.workload || older.generation >= task.generation,
                     "`{task}` starts while {older} still runs on {name}"
