@@ -113,7 +113,7 @@ impl Audit {
             }
             "invitation" => {
                 let spec = match &commit.request {
-                    Some((Command::Apply(apply), subject)) if subject == key => &apply.spec,
+                    Some((Command::Apply(apply), subject)) if *subject == key => &apply.spec,
                     _ => &it.record.spec,
                 };
                 spec["expires_ms"].as_u64() <= Some(commit.now.0)

@@ -37,7 +37,7 @@ pub struct Worker {
     /// When a leader last had a word of it.
     heard: Option<Millis>,
     /// For each of its tasks, the generation that the workload had reached when the worker came back after its lease.
-    missed: BTreeMap<TaskId, api::ids::Generation>,
+    missed: BTreeMap<TaskId, Generation>,
     pub tasks: BTreeMap<TaskId, Process>,
     pub facts: VecDeque<(TaskId, TaskEvent)>,
     /// Delivered in this session; the acknowledgement may be lost with it.
