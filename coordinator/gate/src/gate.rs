@@ -44,7 +44,8 @@ pub trait Source: Send + Sync {
     fn is_leader(&self) -> bool;
     /// Whether it has heard from no leader for longer than `coordinator.cut_off_after`.
     fn is_cut_off(&self) -> bool;
-    /// Ends when they have all that the leader has committed by now. False if there is no leader to ask.
+    /// Ends when they have all that the leader has committed by now. False if there is no leader to ask, or if this one
+    /// turns out not to lead any more.
     fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>>;
 }
 
@@ -302,16 +303,16 @@ impl Gate {
     }
 }
 
-/// Decides again while newer records may be on their way. A follower that is behind must not deny what the leader has
-/// acknowledged: clients do not repeat such a request.
+/// Decides again while newer records may be on their way. A follower that is behind, or a leader that was replaced
+/// during a pause, must not deny what the leader has acknowledged: clients do not repeat such a request.
 async fn patiently<T>(
     source: &dyn Source,
     decide: impl Fn() -> Result<T, Refused>,
 ) -> Result<T, Refused> {
     let (mut applied, mut waited) = (source.applied(), Duration::ZERO);
     let mut decision = decide();
-    while decision.is_err() && !source.is_leader() {
-        if waited >= LAG_WAIT {
+    while decision.is_err() {
+        if waited >= LAG_WAIT || source.is_leader() {
             let is_current =
                 source.is_cut_off() || timeout(LEADER_WAIT, source.catch_up()).await == Ok(true);
             let behind =
@@ -336,6 +337,7 @@ mod tests {
 
     /// Its records are old until it has asked the leader.
     struct Follower {
+        seems_to_lead: bool,
         can_catch_up: bool,
         is_current: AtomicBool,
     }
@@ -354,7 +356,7 @@ mod tests {
         }
 
         fn is_leader(&self) -> bool {
-            false
+            self.seems_to_lead
         }
 
         fn is_cut_off(&self) -> bool {
@@ -368,16 +370,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_denies_only_with_the_records_of_the_leader() {
-        let status = async |can_catch_up: bool, exists: bool| {
-            let follower = Follower { can_catch_up, is_current: AtomicBool::new(false) };
+    async fn a_coordinator_denies_only_with_the_records_of_the_leader() {
+        let status = async |seems_to_lead: bool, can_catch_up: bool, exists: bool| {
+            let follower =
+                Follower { seems_to_lead, can_catch_up, is_current: AtomicBool::new(false) };
             let decide = || match exists && follower.is_current.load(Ordering::Relaxed) {
                 true => Ok(()),
                 false => Err(Refused::forbidden("no run")),
             };
             patiently(&follower, decide).await.map_or_else(|it| it.status.as_u16(), |()| 200)
         };
-        let found = tokio::join!(status(true, true), status(true, false), status(false, true));
-        assert_eq!(found, (200, 403, 503));
+        for leads in [false, true] {
+            let found = tokio::join!(
+                status(leads, true, true),
+                status(leads, true, false),
+                status(leads, false, true)
+            );
+            assert_eq!(found, (200, 403, 503));
+        }
     }
 }

@@ -51,8 +51,11 @@ impl Source for Newest {
     }
 
     fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
-        let peers = self.1.borrow().clone();
+        let (raft, peers) = (self.0.borrow().clone(), self.1.borrow().clone());
         let caught_up = async move {
+            if raft.status().is_leader {
+                return raft.confirm().await.ok();
+            }
             let peers = peers?;
             let (leader, address) = (peers.raft.status().leader?, peers.leader_address()?);
             let committed = peers.probe(leader, address, LEADER_WAIT).await?.commit_index;
