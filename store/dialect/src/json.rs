@@ -105,7 +105,7 @@ fn without_nan(text: &str) -> String {
         match byte {
             b'\\' if is_inside => at += 1,
             b'"' => is_inside = !is_inside,
-            b'N' | b'I' if !is_inside => {
+            b'N' | b'I' if !is_inside && at >= start => {
                 if let Some((word, other)) = words.iter().find(|it| text[at..].starts_with(it.0)) {
                     mended.extend([&text[start..at], other]);
                     start = at + word.len();

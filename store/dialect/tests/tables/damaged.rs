@@ -83,6 +83,11 @@ fn a_schema_of_parquet_is_nested_at_most_200_deep() {
 }
 
 #[test]
+fn words_of_python_that_overlap_are_no_json() {
+    assert!(refusal(b"[\n[1, NaNaN]]".to_vec()).contains("not valid JSON"));
+}
+
+#[test]
 fn rows_of_a_workbook_count_each_time_that_their_numbers_go_up() {
     let far = "<c><v>1</v></c></row><row r='60000000'><c><v>2</v></c></row><row r='1'>";
     let last = "</row><row r='60000000'><c><v>3</v></c>";
