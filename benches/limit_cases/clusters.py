@@ -46,9 +46,18 @@ def coordinators(c: Cluster, count: int) -> None:
             f"store.uri = 'file://{folder}/store'\nhttp.listen = '127.0.0.1:0'"
         )
         started.append(c.start("coordinator", "--config", file, env=environment))
+    at = f"--config={folder}/1.toml"
+
+    def has_leader() -> bool:
+        try:
+            c.cli("workers", at, env=environment)
+        except Refused:
+            return False
+        return True
+
     try:
+        c.until(has_leader)
         for node in range(8, count + 1):
-            at = f"--config={folder}/1.toml"
             c.cli("coordinator add", node, addresses[node - 1], at, env=environment)
     finally:
         for process in started:

@@ -310,8 +310,8 @@ refuses("256 MiB", "by times", lambda c, n: reads_bytes(c, c.file("", size=n).pa
 refuses("10,000", "by times", lambda c, n: reads_bytes(c, many_files(c.folder / c.name(), n)))
 
 
-def provenance(c: Cluster, folder: Path, **more: Any) -> Any:
-    c.cli("run --name", name := c.name(), "true", cwd=folder, **more)
+def provenance(c: Cluster, folder: Path, seconds: int = 0, **more: Any) -> Any:
+    c.cli("run --name", name := c.name(), "sleep", seconds, cwd=folder, **more)
     return c.record("command", name)["status"]["provenance"]
 
 
@@ -320,7 +320,8 @@ def copies(c: Cluster, sizes: list[int]) -> None:
     for number, count in enumerate(sizes):
         (folder / str(number // 500)).mkdir(parents=True, exist_ok=True)
         (folder / f"{number // 500}/{number}.py").write_text("#" * count)
-    if not (found := provenance(c, folder)).get("code"):
+    # The end of a process waits only briefly for the copy.
+    if not (found := provenance(c, folder, len(sizes) // 100)).get("code"):
         raise Refused(f"not copied: {found}")
 
 
