@@ -14,6 +14,8 @@ use tokio::sync::watch;
 const STEPS_MAX: usize = 512;
 /// Largest number of other events per job.
 const OTHERS_MAX: usize = 256;
+/// Largest number of moments in all status events of a job. Each of them repeats the whole history.
+const MOMENTS_MAX: usize = 4096;
 /// Largest number of jobs with events. Those without new events for the longest time are dropped first.
 const FEEDS_MAX: usize = 1024;
 /// The same for jobs that have ended. Their events are for a client that begins to follow a moment too late.
@@ -44,6 +46,16 @@ impl Feed {
     fn push(&mut self, event: JobEvent, version: Option<u64>) {
         if let JobEvent::Status(status) = &event {
             self.has_ended = status.phase.is_terminal();
+            let moments = |entry: &FeedEntry| match &*entry.event {
+                JobEvent::Status(status) => status.history.len(),
+                _ => 0,
+            };
+            let mut left = self.events.iter().map(moments).sum::<usize>() + status.history.len();
+            self.events.retain(|entry| {
+                let stays = left <= MOMENTS_MAX || moments(entry) == 0;
+                left -= if stays { 0 } else { moments(entry) };
+                stays
+            });
         }
         let is_step = matches!(event, JobEvent::Step(_));
         let max = if is_step { STEPS_MAX } else { OTHERS_MAX };
@@ -153,7 +165,7 @@ mod tests {
     use api::Generation;
     use api::ids::Step;
     use api::protocol::events::StepMetrics;
-    use api::records::{JobStatus, Phase};
+    use api::records::{JobStatus, Moment, Phase};
 
     use super::*;
 
@@ -214,6 +226,24 @@ mod tests {
         assert_eq!(state.feeds.len(), FEEDS_MAX);
         assert!(state.feeds.contains_key(&watched.job), "a watched feed was dropped");
         assert!(!state.feeds.contains_key(&name(1)), "the oldest idle feed was kept");
+    }
+
+    #[test]
+    fn of_a_long_history_only_the_newest_copies_stay() {
+        let (feeds, job) = (Arc::new(Feeds::default()), "a".parse().expect("a name"));
+        let moment = Moment {
+            time_ms: 0,
+            generation: Generation(1),
+            phase: Phase::Running,
+            text: String::new(),
+        };
+        let status = JobStatus { history: vec![moment; 512], ..JobStatus::default() };
+        feeds.publish(&job, step(1), None);
+        for version in 0..20 {
+            feeds.publish(&job, JobEvent::Status(Box::new(status.clone())), Some(version));
+        }
+        let kept = feeds.subscribe(&job).read().into_iter().map(|entry| entry.version);
+        assert!(kept.eq([None].into_iter().chain((12..20).map(Some))));
     }
 
     #[test]

@@ -43,8 +43,8 @@ const LOCK_FILE: &str = "lock";
 pub(super) const DATABASE_FILE: &str = "raft.redb";
 pub(super) const UNFINISHED_FILE: &str = "raft.redb.new";
 
-/// Size of redb's page cache. The default of 1 GiB is much larger than the log.
-const CACHE_BYTES: usize = 16 << 20;
+/// Size of redb's page cache. Only the end of the log is read often.
+const CACHE_BYTES: usize = 4 << 20;
 
 /// Why a raft folder cannot be used.
 #[derive(Debug, thiserror::Error)]
