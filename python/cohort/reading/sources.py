@@ -13,7 +13,17 @@ from .. import table
 from ..files import Refusal, check_width, files_in, listed, shown
 from ..monitor.tables import literal, paths
 from . import zones
-from .database import TYPES, Column, Database, Frame, explained, is_wide_integer, typed, unique
+from .database import (
+    TYPES,
+    Column,
+    Database,
+    Frame,
+    explained,
+    is_wide_integer,
+    quoted,
+    typed,
+    unique,
+)
 from .databases import copy_postgres, copy_sqlite, is_sqlite
 
 Json = dict[str, Any]
@@ -64,6 +74,10 @@ def read(
                 )
         rows = of_parquet(db, found, stored, limit) if found.direct else of_clean(db, found, clean)
         frame = framed(db, found, rows, stored, options)
+        for name in infinite(db, found, stored) if limit is None else ():
+            if name in options.get("types", ()):
+                raise Refusal(f"column {shown(name)} has an infinite value, expected a number")
+            frame.notes.append(f"the infinite values of {shown(name)} count as missing")
         return replace(frame, notes=[it.replace(copy.name, "the database") for it in frame.notes])
     except Refusal as refusal:
         raise Refusal(str(refusal).replace(copy.name, "the database")) from None
@@ -170,6 +184,16 @@ def of_parquet(
         return f"(SELECT {', '.join(selected)}, place FROM {rows})"
     most = "" if limit is None else f" LIMIT {limit}"
     return db.keep(f"SELECT {', '.join(selected)} FROM {rows}{most}")[0]
+
+
+def infinite(db: Database, found: table.Table, stored: Mapping[str, str]) -> list[str]:
+    """The columns whose infinite values `of_parquet` leaves out."""
+    names = [name for name, kind in stored.items() if kind in ("FLOAT", "DOUBLE")]
+    if not found.direct or not names:
+        return []
+    tests = ", ".join(f"bool_or(isinf({quoted(it)}))" for it in names)
+    answers = db.one(f"SELECT {tests} FROM {parquet([path for path, _ in found.direct])}")
+    return [name for name, is_infinite in zip(names, answers, strict=True) if is_infinite]
 
 
 def framed(

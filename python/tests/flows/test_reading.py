@@ -135,6 +135,15 @@ def test_sqlite_is_only_read(load, tmp_path):
         load(None, query='DELETE FROM "a""b"')
 
 
+def test_an_infinite_value_in_parquet_is_told_or_refused(tmp_path):
+    file = tmp_path / "a.parquet"
+    with Database(tmp_path) as db:
+        db.all(f"COPY (FROM (VALUES (1e0, 2e0), ('-inf', 'nan')) t(x, y)) TO '{file}'")
+        assert read(db, file).notes == ["the infinite values of `x` count as missing"]
+        with pytest.raises(Refusal, match="`x` has an infinite value"):
+            read(db, file, {"types": {"x": "number"}})
+
+
 def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
     query = "SELECT 0.1::FLOAT f, 'nan'::DOUBLE n, 18446744073709551615::UBIGINT u, '12' t, [i] l FROM range(2) r(i)"
     with Database(tmp_path) as db:
