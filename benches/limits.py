@@ -70,11 +70,17 @@ def main() -> None:
     parser.add_argument("cluster", type=Path, nargs="?")
     parser.add_argument("--rows", action="store_true")
     parser.add_argument("--quick", action="store_true", help="leave out the slow cases")
-    parser.add_argument("--only", default="", help="the cases whose line matches")
+    parser.add_argument(
+        "--only",
+        default="",
+        type=re.compile,
+        metavar="REGEX",
+        help="of lines such as `Clusters | a filter | 32`",
+    )
     parser.add_argument("--patience", type=float, default=1, help="multiplies the caps on time")
     args = parser.parse_args()
     load()
-    if (wrong := mistakes()) and not args.only:
+    if (wrong := mistakes()) and not args.only.pattern:
         sys.exit("\n".join([*wrong, "Change the cases in benches/limit_cases with the page."]))
     if args.rows:
         return
@@ -84,6 +90,8 @@ def main() -> None:
         signal.signal(number, rig.abort)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     chosen = [it for it in CASES if re.search(args.only, str(it))]
+    if not chosen:
+        parser.error("--only matches no case")
     tried = [it for it in chosen if it.run and not (args.quick and it.is_slow)]
     program, began = args.cluster.resolve(), time.monotonic()
     groups = collections.defaultdict(list)

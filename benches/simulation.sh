@@ -3,6 +3,7 @@
 #   benches/simulation.sh [SEEDS [FIRST]]    by default, 10,000 seeds from 0
 #   benches/simulation.sh FILE               replays the steps that a failure has printed
 set -euo pipefail
+[[ ${1:-} != -* ]] || exec sed -n '2,4s/^# //p' "$0"
 if [[ -f ${1:-} ]]; then
     SIMULATION_STEPS=$(realpath "$1")
     export SIMULATION_STEPS

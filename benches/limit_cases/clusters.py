@@ -469,9 +469,10 @@ def renew(c: Cluster, limit: int) -> None:
     key_file = c.file(keys[0])
     key_file.chmod(0o600)
     config = f"store.uri = 'file://{c.folder}/other'\nstore.encryption.key_file = '{key_file}'"
-    config += f"\ncoordinator.members = [{{ node = 1, address = '127.0.0.1:{free_port()}' }}]"
-    at = ["--dir", c.folder / "second", "--config", c.file(config)]
-    c.cli("run --local", *at, "true")
+    at = ["--dir", c.folder / "second"]
+    c.start("up", "--port=0", *at, "--config", c.file(config))
+    c.until(lambda: c.log().count("the console is at") == 2)
+    c.cli("run", *at, "true")
 
     def once(number: int) -> None:
         key_file.write_text("\n".join(keys[number : number + 2]))

@@ -20,7 +20,11 @@ def trigger(c: Cluster, number: int) -> None:
 def cause_events(c: Cluster, count: int, *options: str) -> None:
     name = c.python("")
     line = "trigger create t --on command --changes tags.n --submit"
-    c.cli(line, c.file("[run]\ncommand = 'true'\nhost-label.no = 'host'", "a.toml"), *options)
+    c.cli(
+        line,
+        c.file("[run]\nname = 'r'\ncommand = 'true'\nhost-label.no = 'host'", "a.toml"),
+        *options,
+    )
     tag = {"kind": "command", "name": name, "remove": []}
     c.each(range(count), lambda n: c.command("tag", set={"n": str(n)}, **tag))
 
