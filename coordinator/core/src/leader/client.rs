@@ -211,6 +211,7 @@ impl Leader {
         records.sound()?;
         match live {
             Some(live) if live.parent == origin.parent && kind == KIND_REPLICAS => {
+                self.check_growth(&live, spec, model.as_ref())?;
                 Ok((model, Some(live)))
             }
             // The runs of one parent may overlap.

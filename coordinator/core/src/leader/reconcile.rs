@@ -477,13 +477,15 @@ fn read(records: &Records, key: &RecordKey) -> Result<(&'static dyn AnyKind, Any
 pub(super) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Refusal> {
     // As they are stored: JSON needs up to six bytes for a control character.
     let sizes = || tags.iter().map(|tag| json!(tag).to_string().len());
-    let is_large =
-        sizes().any(|size| size > TAG_BYTES_MAX) || sizes().sum::<usize>() > TAGS_BYTES_MAX;
-    if tags.len() > TAGS_MAX || is_large || tags.contains_key("") {
-        return Err(Refusal::Invalid(format!(
-            "a record can have {TAGS_MAX} tags, each with a name and at most {TAG_BYTES_MAX} bytes, and \
-             {TAGS_BYTES_MAX} bytes in all"
-        )));
-    }
-    Ok(())
+    let found = match (sizes().max().unwrap_or(0), sizes().sum::<usize>()) {
+        _ if tags.len() > TAGS_MAX => format!("{} tags", tags.len()),
+        _ if tags.contains_key("") => "a tag without a name".to_owned(),
+        (one, _) if one > TAG_BYTES_MAX => format!("a tag of {one} bytes"),
+        (_, all) if all > TAGS_BYTES_MAX => format!("{all} bytes"),
+        _ => return Ok(()),
+    };
+    Err(Refusal::Invalid(format!(
+        "a record can have {TAGS_MAX} tags, each with a name and at most {TAG_BYTES_MAX} bytes, and \
+         {TAGS_BYTES_MAX} bytes in all; found {found}"
+    )))
 }

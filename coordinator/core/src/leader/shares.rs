@@ -276,6 +276,34 @@ impl Leader {
         !quota.is_empty() && used().is_some_and(|used| used.fits(quota, Amount::default()) == 0)
     }
 
+    /// Refuses larger replicas for an endpoint if they would exceed the quota: they replace the others without asking it.
+    pub(super) fn check_growth(
+        &self,
+        live: &Workload,
+        spec: &Spec,
+        model: Option<&ModelFact>,
+    ) -> Result<(), Refusal> {
+        let (project, new) = (live.project(), planned(spec, model));
+        let (quota, more) = (self.quota(project), new.each() - live.each());
+        // A failed update may always return.
+        let returns =
+            matches!(spec, Spec::Replicas(it) if live.gang().iter().any(|place| it.is_for(place)));
+        let Some(used) = self.usage().limited(live, quota).filter(|_| !returns) else {
+            return Ok(());
+        };
+        let replicas = new.tasks().1.min(live.gang().len() as u32);
+        let fit = new.each().fits(quota, used - live.uses());
+        if fit >= replicas || more.fits(quota, Amount::of(quota)) > 0 {
+            return Ok(());
+        }
+        Err(Refusal::Invalid(format!(
+            "`{}` has {}, but the quota of project `{project}` has room for {fit} of the new size: ask for fewer or smaller \
+             ones, or ask an administrator for a larger quota",
+            live.name,
+            count(replicas, "replica")
+        )))
+    }
+
     /// Refuses a workload that the quota could never guarantee: it might wait for ever. `model`: what it serves.
     pub(super) fn check_quota(
         &self,
@@ -287,8 +315,7 @@ impl Leader {
         if quota.is_empty() {
             return Ok(());
         }
-        let status = JobStatus { model: model.cloned(), ..JobStatus::default() };
-        let workload = Workload::from(Record::of(name.clone(), name.clone(), spec.clone(), status));
+        let workload = planned(spec, model);
         let (needs, priority) = (workload.needs(), workload.priority());
         let has_priority = workload.queueing().is_some();
         let (found, limit, flag) = match quota {
@@ -311,4 +338,10 @@ impl Leader {
              `cluster project set {project} --{flag} N`"
         )))
     }
+}
+
+/// The workload that a specification would give.
+fn planned(spec: &Spec, model: Option<&ModelFact>) -> Workload {
+    let (name, status) = (spec.name(), JobStatus { model: model.cloned(), ..JobStatus::default() });
+    Workload::from(Record::of(name.clone(), name.clone(), spec.clone(), status))
 }
