@@ -65,6 +65,7 @@ def read(
         stored = stored_types(db, files)
         # Only the reader knows whether such numbers fit.
         is_usual = bool(stored) and not any(map(is_wide_integer, stored.values()))
+        is_usual = is_usual and (limit is not None or not has_infinity(db, files, stored))
         found = table.read(files, clean, root=root, direct=is_usual, **given)
         check_width(len(found.columns))
         for name in () if options.get("lenient_types") else options.get("types", ()):
@@ -74,10 +75,6 @@ def read(
                 )
         rows = of_parquet(db, found, stored, limit) if found.direct else of_clean(db, found, clean)
         frame = framed(db, found, rows, stored, options)
-        for name in infinite(db, found, stored) if limit is None else ():
-            if name in options.get("types", ()):
-                raise Refusal(f"column {shown(name)} has an infinite value, expected a number")
-            frame.notes.append(f"the infinite values of {shown(name)} count as missing")
         return replace(frame, notes=[it.replace(copy.name, "the database") for it in frame.notes])
     except Refusal as refusal:
         raise Refusal(str(refusal).replace(copy.name, "the database")) from None
@@ -105,6 +102,13 @@ def stored_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
         if stream.read(4) == b"PAR1":
             return dict(db.types_of(f"FROM {parquet(files)}"))
     return {}
+
+
+def has_infinity(db: Database, files: Sequence[Path], stored: Mapping[str, str]) -> bool:
+    """The reader sees only the first rows of a file that is read directly."""
+    tests = [f"isinf({quoted(it)})" for it, kind in stored.items() if kind in ("FLOAT", "DOUBLE")]
+    test = f"list_contains([{', '.join(tests)}], true)"
+    return bool(tests and db.all(f"SELECT 1 FROM {parquet(files)} WHERE {test} LIMIT 1"))
 
 
 def scan(clean: Path, types: Mapping[str, str]) -> str:
@@ -184,16 +188,6 @@ def of_parquet(
         return f"(SELECT {', '.join(selected)}, place FROM {rows})"
     most = "" if limit is None else f" LIMIT {limit}"
     return db.keep(f"SELECT {', '.join(selected)} FROM {rows}{most}")[0]
-
-
-def infinite(db: Database, found: table.Table, stored: Mapping[str, str]) -> list[str]:
-    """The columns whose infinite values `of_parquet` leaves out."""
-    names = [name for name, kind in stored.items() if kind in ("FLOAT", "DOUBLE")]
-    if not found.direct or not names:
-        return []
-    tests = ", ".join(f"bool_or(isinf({quoted(it)}))" for it in names)
-    answers = db.one(f"SELECT {tests} FROM {parquet([path for path, _ in found.direct])}")
-    return [name for name, is_infinite in zip(names, answers, strict=True) if is_infinite]
 
 
 def framed(

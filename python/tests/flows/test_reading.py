@@ -135,12 +135,15 @@ def test_sqlite_is_only_read(load, tmp_path):
         load(None, query='DELETE FROM "a""b"')
 
 
-def test_an_infinite_value_in_parquet_is_told_or_refused(tmp_path):
-    file = tmp_path / "a.parquet"
+def test_a_late_infinite_value_in_parquet_is_told_or_refused(tmp_path):
+    file, query = (
+        tmp_path / "a.parquet",
+        "SELECT if(r < 59990, r, '-inf'::DOUBLE) x FROM range(60000) t(r)",
+    )
     with Database(tmp_path) as db:
-        db.all(f"COPY (FROM (VALUES (1e0, 2e0), ('-inf', 'nan')) t(x, y)) TO '{file}'")
-        assert read(db, file).notes == ["the infinite values of `x` count as missing"]
-        with pytest.raises(Refusal, match="`x` has an infinite value"):
+        db.all(f"COPY ({query}) TO '{file}'")
+        assert "(a.parquet, row 59991) is infinite" in read(db, file).notes[0]
+        with pytest.raises(Refusal, match="is infinite"):
             read(db, file, {"types": {"x": "number"}})
 
 
