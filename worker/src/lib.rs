@@ -36,7 +36,7 @@ pub use exec::{
     start_on_host,
 };
 pub use host::health::test_first_gpu;
-pub use host::huge_pages::avoid_huge_pages;
+pub use host::heap::keep_heap_small;
 pub use host::locked_memory::LockedMemory;
 pub use host::network::nccl_environment;
 pub use host::procfs;

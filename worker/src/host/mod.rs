@@ -5,7 +5,7 @@ pub(crate) mod examine;
 pub(crate) mod folder;
 pub(crate) mod gpu_use;
 pub(crate) mod health;
-pub(crate) mod huge_pages;
+pub(crate) mod heap;
 pub(crate) mod leave;
 pub(crate) mod locked_memory;
 pub(crate) mod network;

@@ -57,7 +57,7 @@ async fn check_store_key(config: &ClusterConfig) -> Result<()> {
 
 /// `cluster coordinator`.
 pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> {
-    worker::avoid_huge_pages();
+    worker::keep_heap_small();
     let mut config = required_config(global, "coordinator")?;
     config.coordinator.join |= args.join;
     if let Some(node) = args.node {
@@ -84,7 +84,7 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
 
 /// `cluster worker`.
 pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
-    worker::avoid_huge_pages();
+    worker::keep_heap_small();
     let mut config = required_config(global, "worker")?;
     args.prices.apply(&mut config.worker);
     // COHORT_PROJECT is for the commands of whoever owns the shell, and must not bind a worker.

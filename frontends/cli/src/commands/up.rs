@@ -44,7 +44,7 @@ pub(super) fn options(
 
 /// Runs the cluster until a signal arrives, or until a coordinator or worker fails.
 pub async fn up(global: &Global, args: &Up) -> Result<()> {
-    worker::avoid_huge_pages();
+    worker::keep_heap_small();
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     let options = options(dir.clone(), (load_config(global)?, global.config.clone()), args);
     let (slots, mut signals) = (options.slots, Signals::new()?);
