@@ -49,6 +49,8 @@ use crate::task_handlers::TaskHandlers;
 const UNDER_WAY_MAX: usize = 64;
 /// Ticks in a row before waiting inputs get their turn. If there is more to do, it is done after the next input.
 const TICKS_AT_ONCE: usize = 64;
+/// After so many transactions, the records are taken from Raft again. The next change of each kind then copies its map.
+const SHARE_AFTER: u64 = 250;
 // Each tick after an input may add a transaction, and the roster two.
 const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE + 2 < PROPOSALS_MAX);
 
@@ -149,6 +151,8 @@ pub(crate) struct Term {
     /// In the order of the log.
     under_way: VecDeque<UnderWay>,
     transactions: u64,
+    /// Their number when `records` were last taken from Raft.
+    shared_at: u64,
     appender: Appender,
     /// The command that is being decided.
     attempt: Option<Attempt>,
@@ -360,7 +364,18 @@ impl Term {
 
     /// Lets the leader act on the time, and repeats this while there is something to commit.
     pub(crate) fn tick(&mut self) -> Result<(), TermEnded> {
+        self.share_records();
         self.repeat(Input::Tick)
+    }
+
+    /// Raft has applied the same transactions to its own records. Without this, both would keep all that a term writes.
+    fn share_records(&mut self) {
+        if self.under_way.is_empty() && self.transactions - self.shared_at >= SHARE_AFTER {
+            let records = self.options.raft.records();
+            if records.applied() == self.records.applied() {
+                (self.records, self.shared_at) = (Records::clone(&records), self.transactions);
+            }
+        }
     }
 
     fn repeat(&mut self, mut input: Input) -> Result<(), TermEnded> {

@@ -74,6 +74,7 @@ impl Term {
             records,
             under_way: VecDeque::new(),
             transactions: 0,
+            shared_at: 0,
             read: now,
             last_reason: String::new(),
             options,
