@@ -50,9 +50,12 @@ impl Source for Newest {
         self.0.borrow().is_cut_off()
     }
 
-    fn catch_up(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let peers = self.1.borrow().clone();
+    fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
+        let (raft, peers) = (self.0.borrow().clone(), self.1.borrow().clone());
         let caught_up = async move {
+            if raft.status().is_leader {
+                return raft.confirm().await.ok();
+            }
             let peers = peers?;
             let (leader, address) = (peers.raft.status().leader?, peers.leader_address()?);
             let committed = peers.probe(leader, address, LEADER_WAIT).await?.commit_index;
@@ -60,7 +63,7 @@ impl Source for Newest {
             let _ = applied.wait_for(|index| *index >= committed).await;
             Some(())
         };
-        Box::pin(async move { caught_up.await.unwrap_or_default() })
+        Box::pin(async move { caught_up.await.is_some() })
     }
 }
 

@@ -13,7 +13,17 @@ from .. import table
 from ..files import Refusal, check_width, files_in, listed, shown
 from ..monitor.tables import literal, paths
 from . import zones
-from .database import TYPES, Column, Database, Frame, explained, is_wide_integer, typed, unique
+from .database import (
+    TYPES,
+    Column,
+    Database,
+    Frame,
+    explained,
+    is_wide_integer,
+    quoted,
+    typed,
+    unique,
+)
 from .databases import copy_postgres, copy_sqlite, is_sqlite
 
 Json = dict[str, Any]
@@ -55,6 +65,7 @@ def read(
         stored = stored_types(db, files)
         # Only the reader knows whether such numbers fit.
         is_usual = bool(stored) and not any(map(is_wide_integer, stored.values()))
+        is_usual = is_usual and (limit is not None or not has_infinity(db, files, stored))
         found = table.read(files, clean, root=root, direct=is_usual, **given)
         check_width(len(found.columns))
         for name in () if options.get("lenient_types") else options.get("types", ()):
@@ -91,6 +102,13 @@ def stored_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
         if stream.read(4) == b"PAR1":
             return dict(db.types_of(f"FROM {parquet(files)}"))
     return {}
+
+
+def has_infinity(db: Database, files: Sequence[Path], stored: Mapping[str, str]) -> bool:
+    """The reader sees only the first rows of a file that is read directly."""
+    tests = [f"isinf({quoted(it)})" for it, kind in stored.items() if kind in ("FLOAT", "DOUBLE")]
+    test = f"list_contains([{', '.join(tests)}], true)"
+    return bool(tests and db.all(f"SELECT 1 FROM {parquet(files)} WHERE {test} LIMIT 1"))
 
 
 def scan(clean: Path, types: Mapping[str, str]) -> str:

@@ -135,6 +135,18 @@ def test_sqlite_is_only_read(load, tmp_path):
         load(None, query='DELETE FROM "a""b"')
 
 
+def test_a_late_infinite_value_in_parquet_is_told_or_refused(tmp_path):
+    file, query = (
+        tmp_path / "a.parquet",
+        "SELECT if(r < 59990, r, '-inf'::DOUBLE) x FROM range(60000) t(r)",
+    )
+    with Database(tmp_path) as db:
+        db.all(f"COPY ({query}) TO '{file}'")
+        assert "(a.parquet, row 59991) is infinite" in read(db, file).notes[0]
+        with pytest.raises(Refusal, match="is infinite"):
+            read(db, file, {"types": {"x": "number"}})
+
+
 def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
     query = "SELECT 0.1::FLOAT f, 'nan'::DOUBLE n, 18446744073709551615::UBIGINT u, '12' t, [i] l FROM range(2) r(i)"
     with Database(tmp_path) as db:
