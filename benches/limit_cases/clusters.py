@@ -456,7 +456,8 @@ def watch(c: Cluster, limit: int) -> None:
     c.each(range(limit - 1), change)
     request = encode((1, b"project"), (3, first))
     c.call("Changes", request)
-    c.each(range(limit, limit + 2), change)
+    # Changes are forgotten in pages of 500.
+    c.each(range(limit, limit + 1_100), change)
     refusal("too old to watch", lambda: c.call("Changes", request))
 
 

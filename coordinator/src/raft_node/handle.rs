@@ -402,7 +402,8 @@ impl RaftHandle {
 
     /// Which records were written between two versions; about `limit` at most. `None`: that is no longer known.
     pub(crate) fn written(&self, after: u64, until: u64, limit: usize) -> Option<Written> {
-        lock(&self.shared.journal).between(after, until, limit)
+        let tail = lock(&self.shared.journal).tail(after)?;
+        tail.read(until, limit)
     }
 
     /// The present state of the group, as far as this node knows.

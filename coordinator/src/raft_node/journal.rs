@@ -1,12 +1,17 @@
 //! Which records the newest entries of the log have written. Watches and the index follow the records with it. Every
 //! coordinator has one, so a watch can continue on a new leader.
+//!
+//! Only the newest writes are read often. The others are compressed, and take a twentieth of the memory.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use coordinator_core::{RecordKey, Write, kinds};
 
-/// So many writes are remembered.
-const ENTRIES_MAX: usize = if cfg!(test) { 8 } else { 100_000 };
+/// At least so many writes are remembered.
+const ENTRIES_KEPT: usize = if cfg!(test) { 8 } else { 100_000 };
+/// At least so many are compressed together.
+const PAGE_ENTRIES: usize = if cfg!(test) { 4 } else { 500 };
 
 /// One write of a record.
 #[derive(Clone, Debug)]
@@ -25,37 +30,83 @@ pub(crate) struct Written {
     pub(crate) version: u64,
 }
 
+/// The compressed writes of some versions.
+#[derive(Clone, Debug)]
+struct Page {
+    last: u64,
+    count: usize,
+    packed: Arc<[u8]>,
+}
+
+impl Page {
+    fn of(entries: &[Entry]) -> Option<Self> {
+        let rows = entries.iter().map(|it| (it.version, &it.key.kind, &it.key.id, it.is_archived));
+        let json = serde_json::to_vec(&Vec::from_iter(rows)).ok()?;
+        let packed = zstd::bulk::compress(&json, 1).ok()?.into();
+        Some(Self { last: entries.last()?.version, count: entries.len(), packed })
+    }
+
+    fn entries(&self) -> Option<impl Iterator<Item = Entry>> {
+        let rows: Vec<_> = serde_json::from_slice(&zstd::decode_all(&*self.packed).ok()?).ok()?;
+        Some(rows.into_iter().map(|(version, kind, id, is_archived)| Entry {
+            version,
+            key: RecordKey { kind, id },
+            is_archived,
+        }))
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Journal {
     /// It has all writes after this version.
     since: u64,
-    entries: VecDeque<Entry>,
+    pages: VecDeque<Page>,
+    newest: Vec<Entry>,
 }
 
 impl Journal {
     pub(super) fn after(since: u64) -> Self {
-        Self { since, entries: VecDeque::new() }
+        Self { since, pages: VecDeque::new(), newest: Vec::new() }
     }
 
     pub(super) fn push(&mut self, version: u64, writes: &[Write]) {
-        for write in writes.iter().filter(|write| kinds::named(&write.key().kind).is_some()) {
-            if self.entries.len() == ENTRIES_MAX {
-                self.since = self.entries.pop_front().map_or(self.since, |old| old.version);
+        if self.newest.len() >= PAGE_ENTRIES
+            && let Some(page) = Page::of(&self.newest)
+        {
+            self.pages.push_back(page);
+            self.newest = Vec::new();
+            while self.pages.iter().skip(1).map(|it| it.count).sum::<usize>() >= ENTRIES_KEPT {
+                self.since = self.pages.pop_front().map_or(self.since, |old| old.last);
             }
+        }
+        for write in writes.iter().filter(|write| kinds::named(&write.key().kind).is_some()) {
             let is_archived = matches!(write, Write::Evict { .. });
-            self.entries.push_back(Entry { version, key: write.key().clone(), is_archived });
+            self.newest.push(Entry { version, key: write.key().clone(), is_archived });
         }
     }
 
-    /// The writes between two versions. After `limit` of them it ends with the next whole version. `None`: some are
-    /// forgotten.
-    pub(super) fn between(&self, after: u64, until: u64, limit: usize) -> Option<Written> {
-        let end = |version| self.entries.partition_point(|entry| entry.version <= version);
-        let first = end(after);
-        let last = self.entries.get(first.saturating_add(limit));
-        let version = last.map_or(until, |last| last.version.min(until)).max(after);
-        let entries = || self.entries.range(first..end(version)).cloned().collect();
-        (after >= self.since).then(|| Written { entries: entries(), version })
+    /// A cheap copy of what follows a version, so that Raft need not wait while it is read. `None`: some is forgotten.
+    pub(super) fn tail(&self, since: u64) -> Option<Self> {
+        (since >= self.since).then(|| Self {
+            since,
+            pages: self.pages.iter().filter(|it| it.last > since).cloned().collect(),
+            newest: self.newest.iter().filter(|it| it.version > since).cloned().collect(),
+        })
+    }
+
+    /// The writes up to a version. After `limit` of them it ends with the next whole version.
+    pub(super) fn read(self, until: u64, limit: usize) -> Option<Written> {
+        let mut entries = Vec::new();
+        for page in &self.pages {
+            if entries.len() <= limit {
+                entries.extend(page.entries()?.filter(|it| it.version > self.since));
+            }
+        }
+        // If pages were left out, these are cut off again.
+        entries.extend(self.newest);
+        let version = entries.get(limit).map_or(until, |it| it.version.min(until)).max(self.since);
+        entries.retain(|it| it.version <= version);
+        Some(Written { entries, version })
     }
 }
 
@@ -65,21 +116,31 @@ mod tests {
 
     #[test]
     fn it_returns_whole_versions_and_says_what_it_has_forgotten() {
-        let mut journal = Journal::after(2);
-        let delete = |kind, id| Write::Delete { key: RecordKey::new(kind, id) };
-        let writes =
-            [delete("job", "a"), delete("name", "a"), delete("job", "b"), delete("job", "c")];
-        let found = |journal: &Journal, after, until, limit| {
-            journal.between(after, until, limit).map(|it| (it.entries.len(), it.version))
-        };
-        journal.push(3, &writes);
-        journal.push(5, &writes);
-        assert_eq!(found(&journal, 1, 9, 99), None);
-        assert_eq!(found(&journal, 2, 9, 99), Some((6, 9)));
-        assert_eq!(found(&journal, 2, 4, 99), Some((3, 4)));
-        assert_eq!(found(&journal, 2, 9, 1), Some((3, 3)));
-        journal.push(6, &writes);
-        assert_eq!(found(&journal, 2, 9, 99), None);
-        assert_eq!(found(&journal, 3, 9, 99), Some((6, 9)));
+        let (mut journal, mut all) = (Journal::after(2), Vec::new());
+        assert!(journal.tail(1).is_none());
+        for newest in 3..30 {
+            let key = |number| RecordKey::new("job", format!("{newest}-{number}"));
+            let mut writes = vec![Write::Delete { key: RecordKey::new("name", "a") }];
+            writes.extend((0..newest % 4).map(|number| match number {
+                1 => Write::Evict { key: key(number) },
+                _ => Write::Delete { key: key(number) },
+            }));
+            journal.push(newest, &writes);
+            all.extend((0..newest % 4).map(|number| (newest, key(number), number == 1)));
+            for after in 2..=newest {
+                let later = Vec::from_iter(all.iter().filter(|it| it.0 > after).cloned());
+                for (until, limit) in [(newest, usize::MAX), (after + 1, 99), (99, 1), (99, 5)] {
+                    let Some(tail) = journal.tail(after) else {
+                        assert!(later.len() > ENTRIES_KEPT, "forgot {after} at {newest}");
+                        continue;
+                    };
+                    let Written { entries, version } = tail.read(until, limit).expect("readable");
+                    assert_eq!(version, later.get(limit).map_or(until, |it| it.0));
+                    let found = entries.into_iter().map(|it| (it.version, it.key, it.is_archived));
+                    assert!(found.eq(later.iter().filter(|it| it.0 <= version).cloned()));
+                }
+            }
+        }
+        assert!(journal.tail(15).is_none());
     }
 }

@@ -32,6 +32,7 @@ mod task_handlers;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use api::ExitClass;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -86,7 +87,9 @@ fn main() -> ExitCode {
     }
     warn_about_relative_libraries();
     let json = cli.global.json;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    // Idle threads take blocking work in turns, so with the usual ten seconds, those of a burst would never end.
+    let runtime = runtime.thread_keep_alive(Duration::from_millis(200)).enable_all().build();
     let runtime = runtime.or_internal("cannot start threads");
     match runtime.and_then(|runtime| runtime.block_on(commands::run(cli))) {
         Ok(()) => ExitCode::from(ExitClass::Success.code()),

@@ -14,12 +14,32 @@ unsafe extern "C" {
 /// `mi_option_purge_delay` of `mimalloc.h`, in milliseconds.
 const PURGE_DELAY: c_int = 15;
 
-/// Ranks and users' programs do not inherit these settings.
+/// Ranks and users' programs do not inherit these settings. It needs a runtime.
 pub fn keep_heap_small() {
     // By default it waits for a second. By then small blocks have settled in a large freed one, and keep all of it resident.
     // SAFETY: this only stores a number, which other threads may read as the old or the new one.
     unsafe { mi_option_set(PURGE_DELAY, 10) };
     avoid_huge_pages();
+    #[cfg(target_env = "gnu")]
+    trim_the_heap_of_c();
+}
+
+/// SQLite and zstd use glibc's allocator. It has a heap for each of many threads, and each keeps its largest size.
+#[cfg(target_env = "gnu")]
+fn trim_the_heap_of_c() {
+    // SAFETY: glibc takes its lock for this. A fixed threshold also keeps it from raising both with each large block.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 10);
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+            // SAFETY: it only returns free pages, under the locks of the heaps.
+            unsafe { libc::malloc_trim(0) };
+        }
+    });
 }
 
 /// A server's heap is sparse, and the kernel fills each 2 MiB of it that has one page in use. That triples its memory.
