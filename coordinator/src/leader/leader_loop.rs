@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use coordinator_core::kinds::feature_group::ERASE;
 use tokio::sync::{mpsc, watch};
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
@@ -115,7 +114,6 @@ impl LeaderLoop {
 /// Feeds the term until it ends.
 async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) -> TermEnded {
     let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let has_room = term.has_room();
         let acted = tokio::select! {
@@ -123,12 +121,15 @@ async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) ->
             settled = term.settle() => settled,
             _ = ticks.tick() => {
                 if queue.is_empty() && has_room {
-                    term.reads();
+                    term.reads(0);
                 }
-                if has_room { term.tick() } else { Ok(()) }
+                let ticked = if has_room { term.tick() } else { Ok(()) };
+                // From its end on, or slow ticks would leave no time for the inputs.
+                ticks.reset();
+                ticked
             }
             Some(input) = queue.recv(), if has_room => {
-                term.reads();
+                term.reads(queue.len());
                 term.act(input)
             }
         };

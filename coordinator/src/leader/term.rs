@@ -10,10 +10,10 @@
 
 mod begin;
 mod effects;
+mod lag;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::protocol::command::Command;
 use api::protocol::session::{CoordinatorMessage, RankOrder, WorkerMessage};
@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::{info, warn};
 
+use self::lag::{AWAY, Lag};
 use crate::archive::Archiver;
 use crate::audit::{Appender, Attempt, AuditLog};
 use crate::flight::FlightLogCollector;
@@ -53,9 +54,6 @@ const TICKS_AT_ONCE: usize = 64;
 const SHARE_AFTER: u64 = 250;
 // Each tick after an input may add a transaction, and the roster two.
 const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE + 2 < PROPOSALS_MAX);
-
-/// A leader that has read no messages for this long was paused. It reads none while a commit is that slow.
-const AWAY: Duration = Duration::from_millis(500);
 
 /// Why a leader epoch ended.
 #[derive(Debug, thiserror::Error)]
@@ -156,8 +154,7 @@ pub(crate) struct Term {
     appender: Appender,
     /// The command that is being decided.
     attempt: Option<Attempt>,
-    /// Until when all messages were read, or the leader was told that they were not.
-    read: Millis,
+    lag: Lag,
     last_reason: String,
     options: TermOptions,
     /// The queue of this term, for the results of effects.
@@ -222,13 +219,9 @@ impl Term {
         })
     }
 
-    /// All messages up to now are read.
-    pub(crate) fn reads(&mut self) {
-        let now = self.clock.now();
-        // The leader is told of a longer pause before the next decision.
-        if u128::from(now.since(self.read)) <= AWAY.as_millis() {
-            self.read = now;
-        }
+    /// An input is read, or there is none. So many others are `waiting`.
+    pub(crate) fn reads(&mut self, waiting: usize) {
+        self.lag.reads(self.clock.now(), waiting);
     }
 
     /// Acts on one input, then ticks until nothing is left to commit.
@@ -466,9 +459,7 @@ impl Term {
 
     fn decide(&mut self, input: Input, request_id: Option<String>) -> Result<Decided, TermEnded> {
         let now = self.clock.now();
-        let milliseconds = now.since(self.read);
-        if u128::from(milliseconds) > AWAY.as_millis() {
-            self.read = now;
+        if let Some(milliseconds) = self.lag.take(now) {
             warn!("the coordinator paused for {milliseconds} ms (slow disk or busy processor)");
             // This only extends leases and other waits.
             self.leader.decide(&self.records, now, Input::WasAway { milliseconds });

@@ -9,6 +9,7 @@ use coordinator_core::moved::Base;
 use coordinator_core::restored::Restored;
 use coordinator_core::{Leader, Millis, Records, Transaction};
 
+use super::lag::Lag;
 use super::{Clock, Term, TermEnded, TermOptions, committed};
 use crate::audit::Appender;
 use crate::leader::epoch::{begin_epoch, tie};
@@ -75,7 +76,7 @@ impl Term {
             under_way: VecDeque::new(),
             transactions: 0,
             shared_at: 0,
-            read: now,
+            lag: Lag::new(now),
             last_reason: String::new(),
             options,
             leadership,
