@@ -227,10 +227,9 @@ impl Leader {
         self.misled.as_ref()
     }
 
-    /// Whether only the periodic ticks should look at all workloads. A long queue is also looked at whole in between, so that
-    /// backfilling keeps up.
+    /// Whether only the periodic ticks should look at all workloads.
     pub fn is_large(&self) -> bool {
-        self.index.len() > FEW_WORKLOADS && self.index.queue().nth(schedule::FRONT).is_none()
+        self.index.len() > FEW_WORKLOADS
     }
 
     fn react(&mut self, records: &Records, input: Input) -> Decision {

@@ -53,6 +53,10 @@ impl Restored {
                     record.status[clock] = json!(ms.saturating_add(skipped).min(now.0));
                 }
             }
+            // These addresses are of the cluster that was backed up, which may still run.
+            if let Some(replicas) = record.status.get_mut("replicas") {
+                *replicas = json!({});
+            }
             Some(Write::Put { key: key.clone(), json: serde_json::to_vec(&record).ok()? })
         })
         .collect()
@@ -72,12 +76,18 @@ mod tests {
         };
         let (mut records, mark) =
             (Records::default(), Restored { backup: "b".into(), created_ms: 100 });
-        let runs = job("runs", json!({ "accounted_ms": 90, "running_since_ms": 10 }));
+        let runs = job(
+            "runs",
+            json!({ "accounted_ms": 90, "running_since_ms": 10, "replicas": { "0": "127.0.0.1:1" } }),
+        );
         let writes = vec![runs, job("ended", json!({ "ended_ms": 50 })), mark.set()];
         records.apply(1, &Transaction { writes, ..Transaction::default() });
         let writes = Restored::of(&records).expect("a mark").skip_time(&records, Millis(5_100));
         let [Write::Put { json, .. }] = &writes[..] else { panic!("{writes:?}") };
         let moved: AnyRecord = serde_json::from_slice(json).expect("a record");
-        assert_eq!(moved.status, json!({ "accounted_ms": 5_090, "running_since_ms": 5_010 }));
+        assert_eq!(
+            moved.status,
+            json!({ "accounted_ms": 5_090, "running_since_ms": 5_010, "replicas": {} })
+        );
     }
 }

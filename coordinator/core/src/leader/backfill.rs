@@ -22,7 +22,7 @@ const MARGIN_MS: u64 = 120_000;
 /// A workload that is first in the queue for its hosts, and has no room.
 pub(super) struct Head<'a> {
     pub(super) workload: &'a Workload,
-    asks: Asks,
+    asks: &'a Asks,
     /// When it has room at the latest, and what is free beside it then. `None`: too few others have a time limit.
     reservation: OnceCell<Option<(Millis, Rooms)>>,
 }
@@ -53,8 +53,8 @@ impl<'a> Head<'a> {
 
     /// Whether some host could run both, in the same kind of slots.
     pub(super) fn competes(&self, rooms: &Rooms, asks: &Asks) -> bool {
-        let shared = rooms.values().filter(|it| it.is_shared_by(&self.asks, asks));
-        shared.map(Room::emptied).any(|it| it.fits(&self.asks) > 0 && it.fits(asks) > 0)
+        let shared = rooms.values().filter(|it| it.is_shared_by(self.asks, asks));
+        shared.map(Room::emptied).any(|it| it.fits(self.asks) > 0 && it.fits(asks) > 0)
     }
 
     /// How many tasks another workload may start on a worker.
@@ -65,8 +65,8 @@ impl<'a> Head<'a> {
         asks: &Asks,
         stay: Stay,
     ) -> u32 {
-        let here = room.emptied().fits(&self.asks).min(self.workload.tasks().1);
-        let unneeded = room.beside(&self.asks, here).fits(asks);
+        let here = room.emptied().fits(self.asks).min(self.workload.tasks().1);
+        let unneeded = room.beside(self.asks, here).fits(asks);
         let Stay::Until(end) = stay else { return unneeded };
         match self.reservation.get_or_init(|| self.reserve(leader)) {
             Some((start, _)) if end.is_some_and(|end| end <= *start) => u32::MAX,
@@ -81,15 +81,15 @@ impl<'a> Head<'a> {
             running.filter_map(|other| Some((other.ends_by(leader.now)?, other))).collect();
         ends.sort_by_key(|(end, _)| *end);
         let (mut rooms, needs) = (leader.rooms_soon(), self.workload.tasks().0);
-        let fits = |_: &Name, room: &Room| room.fits(&self.asks);
+        let fits = |_: &Name, room: &Room| room.fits(self.asks);
         let mut free = room::total(&rooms, &fits);
         let (mut start, mut ends) = (leader.now, ends.into_iter());
         while free < needs {
             let (end, other) = ends.next()?;
             (start, free) = (end, room::shift(&mut rooms, other, Room::give, &fits, free));
         }
-        let mut gang = place(&room::fits(&rooms, &self.asks), needs)?;
-        room::assign(&mut rooms, &mut gang, &self.asks);
+        let mut gang = place(&room::fits(&rooms, self.asks), needs)?;
+        room::assign(&mut rooms, &mut gang, self.asks);
         Some((start, rooms))
     }
 }

@@ -112,7 +112,7 @@ impl<'a> Cycle<'a> {
     /// The workload that one waits behind.
     pub(super) fn before(&self, workload: &Workload) -> Option<&'a Workload> {
         let asks = workload.asks();
-        let rival = self.heads.iter().find(|head| head.competes(&self.rooms, &asks));
+        let rival = self.heads.iter().find(|head| head.competes(&self.rooms, asks));
         rival.map(|head| head.workload).or(self.holder).or(Some(self.heads.first()?.workload))
     }
 
@@ -164,8 +164,8 @@ impl<'a> Cycle<'a> {
     fn try_to_start(&mut self, entry: &Entry<'a>, now: Millis) -> Step {
         let (leader, workload) = (self.leader, entry.workload);
         let (asks, needs) = (workload.asks(), workload.tasks().0);
-        let available = self.available.fit(&asks, self.rooms.values());
-        let is_first = !self.heads.iter().any(|head| head.competes(&self.rooms, &asks));
+        let available = self.available.fit(asks, self.rooms.values());
+        let is_first = !self.heads.iter().any(|head| head.competes(&self.rooms, asks));
         let is_above = |usage: &Usage| usage.has_below(workload.priority());
         let may_preempt = is_first || entry.is_guaranteed() || self.usage.is_some_and(is_above);
         // Behind others, it would get fewer of the GPUs that it would like than in its turn.
@@ -193,13 +193,13 @@ impl<'a> Cycle<'a> {
         }
         // Without time limits: nobody is preempted for a workload that could be preempted in turn.
         let stay = stay.map(|_| Stay::ForGood);
-        if self.usage.is_some() && allowed >= needs && self.keep(&asks, needs, stay) {
+        if self.usage.is_some() && allowed >= needs && self.keep(asks, needs, stay) {
             let text = "waits for other workloads to save their state and end".to_owned();
             let waits = Waits { is_recorded: true, holds_queue: false, ..Waits::shortly(text) };
             return Step::Wait(waits);
         }
         let lacking = || {
-            let (total, on) = (leader.fit_in_all(&asks), count(self.rooms.len(), "worker"));
+            let (total, on) = (leader.fit_in_all(asks), count(self.rooms.len(), "worker"));
             let kept =
                 if self.has_kept && available >= needs { ", but kept for others" } else { "" };
             format!("{}, {available} of {total} free on {on}{kept}", leader.what_it_needs(workload))
@@ -220,7 +220,7 @@ impl<'a> Cycle<'a> {
         let promised = &leader.queue_state.promised;
         let has_turn = promised.len() < PROMISED_MAX || promised.contains(&workload.id);
         let searches = self.usage.is_some() && may_preempt && self.searches < SEARCHES_MAX;
-        let fits = |name: &Name, room: &Room| self.fits((name, room), &asks, stay);
+        let fits = |name: &Name, room: &Room| self.fits((name, room), asks, stay);
         if searches
             && claim.has_rights(leader.usage())
             && let Some(victim) = claim.victim(leader.usage(), holders(), self.soon(), &fits)
@@ -344,7 +344,7 @@ impl Cycle<'_> {
             return kept_back.filter(|waits| waits.cause == Cause::Soon);
         }
         let (asks, needs) = (workload.asks(), workload.tasks().0);
-        let why = match leader.fit_in_all(&asks) {
+        let why = match leader.fit_in_all(asks) {
             0 if !asks.hosts.is_any() => {
                 "but the cluster has none: compare with `cluster workers`, or add workers".into()
             }
@@ -352,11 +352,11 @@ impl Cycle<'_> {
             total if leader.takes_endpoint_slots(workload) => format!(
                 "but endpoints and notebooks use {} of the cluster's {total}, and the other slots are kept for jobs: stop \
                  one, or start `cluster up` with more --workers or with --slots",
-                total - leader.fit_beside_endpoints(&asks)
+                total - leader.fit_beside_endpoints(asks)
             ),
             total => format!(
                 "but endpoints use {} of the cluster's {total}: stop an endpoint or add workers",
-                total - leader.fit_beside_endpoints(&asks)
+                total - leader.fit_beside_endpoints(asks)
             ),
         };
         let (needed, closed) = (leader.what_it_needs(workload), leader.closed_to(workload));

@@ -207,7 +207,7 @@ impl Leader {
     /// Orders a worker to start the task of a place, if it is attached.
     pub(super) fn start(&mut self, draft: &mut Draft, workload: &Workload, place: &Placement) {
         if let Some(assignment) = self.assignment(workload, place) {
-            let granted = room::granted(&workload.asks(), place);
+            let granted = room::granted(workload.asks(), place);
             self.start_task(draft, workload.task(place), &place.worker, granted, assignment);
         }
     }

@@ -12,7 +12,7 @@ use super::Leader;
 use super::cycle::{Cycle, Step};
 use super::index::Workload;
 use super::preempt::called;
-use super::queue::Entry;
+use super::queue::{Capacity, Entry};
 use super::room::Asks;
 use super::shares::over_quota;
 use super::wait::used_ms;
@@ -26,7 +26,7 @@ impl Leader {
         let mut cycle = LazyCell::new(|| Cycle::new(self, usage));
         let mut waiting = Vec::new();
         let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
-            let Asks { cpus, memory, gpus, hosts, .. } = workload.asks();
+            let Asks { cpus, memory, gpus, hosts, .. } = workload.asks().clone();
             waiting.push(Waiting {
                 position: waiting.len() as u32 + 1,
                 id: workload.id.clone(),
@@ -43,7 +43,7 @@ impl Leader {
                 reason,
             });
         };
-        for entry in self.ordered_queue(usage, &mut cycle.capacity, usize::MAX, now) {
+        for entry in self.ordered_queue(usage, &mut Capacity::default(), usize::MAX, now) {
             let why = self.why(&mut cycle, &entry, now);
             add(entry.workload, entry.workload.tasks().0, why);
         }
@@ -88,7 +88,7 @@ impl Leader {
         missing: u32,
     ) -> (Cause, String) {
         let asks = endpoint.asks();
-        let has_room = cycle.rooms.values().any(|room| room.fits(&asks) > 0);
+        let has_room = cycle.rooms.values().any(|room| room.fits(asks) > 0);
         // While some may start and have no room, more workers would help.
         if self.allowance(endpoint) < if has_room { missing } else { 1 } {
             (Cause::Quota, over_quota(endpoint, self.quota(endpoint.project())))

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use api::ids::{Generation, Name, TaskId};
 use api::job::{Determinism, JobSpec, Recovery};
@@ -14,18 +14,27 @@ use api::records::{self, Phase, Placement, Processes};
 use api::spec::Spec;
 use api::spec::command::CommandSpec;
 
+use super::room::Asks;
 use crate::kinds::publish::is_unpublished;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
 /// A workload of any kind; a clone shares it.
 #[derive(Clone, Debug)]
-pub(super) struct Workload(Arc<records::Workload<Spec>>, u64);
+pub(super) struct Workload(Arc<Shared>);
+
+/// A record, and what each scheduling cycle would compute from it again.
+#[derive(Debug)]
+struct Shared {
+    record: records::Workload<Spec>,
+    digest: u64,
+    asks: OnceLock<Asks>,
+}
 
 impl Deref for Workload {
     type Target = records::Workload<Spec>;
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.0.record
     }
 }
 
@@ -36,19 +45,24 @@ impl From<records::Workload<Spec>> for Workload {
         let hash = blake3::hash(text.as_bytes());
         // Six bytes are a number that every reader of JSON keeps whole.
         let digest = hash.as_bytes()[..6].iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
-        Self(Arc::new(record), digest)
+        Self(Arc::new(Shared { record, digest, asks: OnceLock::new() }))
     }
 }
 
 impl Workload {
     /// The record, to be changed.
     pub(super) fn to_record(&self) -> records::Workload<Spec> {
-        records::Workload::clone(&self.0)
+        self.0.record.clone()
+    }
+
+    /// What each of its tasks needs of its host.
+    pub(super) fn asks(&self) -> &Asks {
+        self.0.asks.get_or_init(|| self.read_asks())
     }
 
     /// Stands for its present generation in the records of others, which must not have its name.
     pub(super) fn digest(&self) -> u64 {
-        self.1
+        self.0.digest
     }
 
     pub(super) fn key(&self) -> RecordKey {

@@ -65,7 +65,7 @@ impl Workload {
     }
 
     /// What each of its tasks needs of its host, beside a slot.
-    pub(super) fn asks(&self) -> Asks {
+    pub(super) fn read_asks(&self) -> Asks {
         let hosts = match &self.spec {
             Spec::Job(spec) => spec.queue.hosts(),
             Spec::Replicas(spec) => spec.serving.hosts.clone(),

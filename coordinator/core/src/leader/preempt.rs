@@ -129,7 +129,7 @@ impl Leader {
         }
         let (usage, quota) = (self.usage(), self.quota(endpoint.project()));
         let (rooms, asks) = (self.rooms_soon(), endpoint.asks());
-        let fits = |_: &Name, room: &Room| room.fits(&asks);
+        let fits = |_: &Name, room: &Room| room.fits(asks);
         if room::total(&rooms, &fits) > 0 && usage.allowance(endpoint, quota) > 0 {
             return false;
         }
@@ -151,7 +151,7 @@ impl Leader {
         lacks: u32,
         is_own: bool,
     ) -> Option<BTreeMap<Name, u32>> {
-        let (project, hosts) = (claim.workload.project(), claim.workload.asks().hosts);
+        let (project, hosts) = (claim.workload.project(), &claim.workload.asks().hosts);
         let gives = |job: &Workload| {
             let is_lower = job.priority() <= claim.workload.priority();
             let is_it = |holder: &Holder<'_>| holder.is_guaranteed && holder.workload.id == job.id;

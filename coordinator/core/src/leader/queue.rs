@@ -34,6 +34,8 @@ pub(super) struct QueueState {
     pub(super) first: BTreeMap<String, Name>,
     /// Projects whose queued workloads all wait for their quota or budget.
     pub(super) barred: BTreeSet<String>,
+    /// The last cycle over the whole queue ended at its first change, so there may be more.
+    pub(super) is_unfinished: bool,
 }
 
 /// What the project of a queued workload allows it.
@@ -108,8 +110,8 @@ impl Capacity {
         // Most workloads need only one worker.
         let first = self.first.get_or_init(|| leader.rooms_beside_endpoints().next());
         let all = || self.all.get_or_init(|| leader.rooms_beside_endpoints().collect());
-        first.as_ref().is_some_and(|room| needs <= room.fits(&asks))
-            || needs <= self.shapes.fit(&asks, all().iter())
+        first.as_ref().is_some_and(|room| needs <= room.fits(asks))
+            || needs <= self.shapes.fit(asks, all().iter())
     }
 }
 

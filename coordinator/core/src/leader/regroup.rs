@@ -121,7 +121,7 @@ impl Leader {
 
     /// How many further ranks each worker has room for.
     pub(super) fn free_for(&self, job: Job<'_>) -> BTreeMap<Name, u32> {
-        let mut free = room::fits(&self.rooms(), &job.asks());
+        let mut free = room::fits(&self.rooms(), job.asks());
         if job.is_program() {
             free.retain(|name, _| self.workers.get(name).is_some_and(|it| it.has_rank_sockets));
         }
@@ -208,7 +208,7 @@ impl Leader {
         let missing = size.saturating_sub(members.len());
         members.extend(spares.iter().take(missing).map(Spare::place));
         let mut gang = next_gang(&members, &free, size);
-        room::assign(&mut self.rooms(), &mut gang, &job.asks());
+        room::assign(&mut self.rooms(), &mut gang, job.asks());
         self.next_generation(draft, job, gang, why);
         true
     }

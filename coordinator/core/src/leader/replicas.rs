@@ -143,8 +143,11 @@ impl Leader {
             let task = self.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
             Some((place.rank, task.address?))
         };
-        let ready: BTreeMap<Rank, SocketAddr> =
+        let mut ready: BTreeMap<Rank, SocketAddr> =
             presence.present.iter().filter_map(address).collect();
+        // Replicas go on serving while their workers look for a new leader.
+        let unknown = presence.away.iter().filter(|it| !self.workers.contains_key(&it.worker));
+        ready.extend(unknown.filter_map(|it| endpoint.status.replicas.get_key_value(&it.rank)));
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
             gang.ready_since.retain(|rank, _| ready.contains_key(rank));
             for rank in ready.keys() {
@@ -236,7 +239,9 @@ impl Leader {
             .map(|place| Seen {
                 rank: place.rank,
                 is_current: spec.is_for(place),
-                is_ready: endpoint.status.replicas.contains_key(&place.rank),
+                // No replica is given up for one that this leader has not heard of.
+                is_ready: endpoint.status.replicas.contains_key(&place.rank)
+                    && self.task(endpoint, place).is_some(),
             })
             .collect();
         let is_settled = seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
@@ -315,7 +320,7 @@ impl Leader {
         } else if (old.is_empty() && endpoint.asks().gpus > 0) || !old.iter().all(|old| suits(old))
         {
             let reason =
-                format!("a new replica waits for a free slot{}", room::describe(&endpoint.asks()));
+                format!("a new replica waits for a free slot{}", room::describe(endpoint.asks()));
             if endpoint.status.reason != reason {
                 let wait = Wait { cause: Cause::Capacity, reason };
                 self.change(draft, endpoint, |status| status.wait_for(wait));
@@ -327,7 +332,7 @@ impl Leader {
     /// replicas of this endpoint, first on its host and then on itself.
     fn roomiest(&self, endpoint: &Workload, spec: &ReplicasSpec) -> Option<Name> {
         let rooms = self.rooms();
-        let free = room::fits(&rooms, &endpoint.asks());
+        let free = room::fits(&rooms, endpoint.asks());
         let roomy = free.iter().filter(|(_, slots)| **slots > 0);
         let best = roomy.min_by_key(|&(name, slots)| {
             let here = endpoint.gang().iter().filter(|place| place.worker == *name).count();

@@ -192,7 +192,7 @@ pub(super) fn shift(
     for place in workload.places() {
         if let Some(room) = rooms.get_mut(&place.worker) {
             total = total.saturating_sub(fits(&place.worker, room));
-            change(room, &granted(&asks, place), asks.is_small);
+            change(room, &granted(asks, place), asks.is_small);
             total = total.saturating_add(fits(&place.worker, room));
         }
     }
@@ -249,7 +249,7 @@ impl Leader {
     /// "2 slots with 1 GPU", or "1 endpoint slot".
     pub(super) fn slots_for(&self, workload: &Workload, tasks: u32) -> String {
         let slot = if self.takes_endpoint_slots(workload) { "endpoint slot" } else { "slot" };
-        count(tasks as usize, slot) + &describe(&workload.asks())
+        count(tasks as usize, slot) + &describe(workload.asks())
     }
 
     /// Whether the tasks of a workload use the endpoint slots of this worker.
@@ -274,7 +274,7 @@ impl Leader {
         for (workload, place) in self.unstarted() {
             if let Some(room) = rooms.get_mut(&place.worker) {
                 let asks = workload.asks();
-                room.take(&granted(&asks, place), asks.is_small);
+                room.take(&granted(asks, place), asks.is_small);
             }
         }
         rooms
@@ -299,7 +299,7 @@ impl Leader {
             room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
         }
         let here = workload.places().filter(|it| it.worker == place.worker);
-        room.fits(&asks) as usize >= here.count()
+        room.fits(asks) as usize >= here.count()
             && place.gpus.iter().all(|gpu| room.gpus.contains(gpu))
     }
 

@@ -20,7 +20,9 @@ use crate::decision::Millis;
 use crate::draft::Draft;
 
 /// Queued workloads of each project that are looked at between two ticks.
-pub(super) const FRONT: usize = 16;
+const FRONT: usize = 16;
+/// With more workloads, each tick records the reason of only one behind the front: to find it takes a whole cycle.
+const REASONS_AT_ONCE: usize = 1_024;
 
 /// Whether a recorded reason would mislead about a workload that only waits behind another one.
 fn is_outdated(wait: &Wait) -> bool {
@@ -56,7 +58,7 @@ impl Leader {
     ///
     /// Unless `whole`, only the front of the queue is looked at: there may be thousands behind.
     pub(super) fn schedule(&mut self, draft: &mut Draft, whole: bool) {
-        let now = self.now;
+        let (now, whole) = (self.now, std::mem::take(&mut self.queue_state.is_unfinished) || whole);
         if self.is_settled && !whole {
             return;
         }
@@ -89,6 +91,8 @@ impl Leader {
             self.is_settled = true;
             return;
         };
+        self.queue_state.is_unfinished =
+            whole && (self.index.len() <= REASONS_AT_ONCE || !matches!(change, Change::Wait(_)));
         match change {
             Change::Begin(mut gang, overtook) => {
                 self.lease_addresses(&workload, &mut gang);
@@ -140,7 +144,7 @@ impl Leader {
             let give_up = || {
                 (lacks_room && self.has_waited_enough(workload, now)).then(|| {
                     let bar = entry.is_barred().then(|| entry.bar(self).1);
-                    Change::GiveUp(room::fits(&cycle.rooms, &workload.asks()), bar)
+                    Change::GiveUp(room::fits(&cycle.rooms, workload.asks()), bar)
                 })
             };
             let wait = reason.map(|(cause, reason)| Wait { cause, reason });

@@ -84,7 +84,7 @@ impl Leader {
 
     fn start_spare(&mut self, draft: &mut Draft, job: Job<'_>, spare: Spare) {
         let mut place = [Placement::new(spare.task.rank, spare.worker, spare.local_rank)];
-        room::assign(&mut self.rooms(), &mut place, &job.asks());
+        room::assign(&mut self.rooms(), &mut place, job.asks());
         let [place] = place;
         let Some(mut assignment) = self.assignment(&job, &place) else { return };
         let here = place.local_rank + 1;
@@ -106,7 +106,7 @@ impl Leader {
             }
             Assignment::Serve(_) => return,
         }
-        let granted = room::granted(&job.asks(), &place);
+        let granted = room::granted(job.asks(), &place);
         self.start_task(draft, spare.task, &place.worker, granted, assignment);
     }
 
@@ -173,6 +173,6 @@ impl Leader {
         let open =
             self.index.queues().filter(|(project, _)| !self.queue_state.barred.contains(*project));
         open.flat_map(|(_, queue)| queue)
-            .any(|workload| workload.tasks().0 <= self.fit_beside_endpoints(&workload.asks()))
+            .any(|workload| workload.tasks().0 <= self.fit_beside_endpoints(workload.asks()))
     }
 }

@@ -98,7 +98,7 @@ impl Usage {
         for place in workload.places() {
             let parts = self.workers.entry(place.worker.clone()).or_default();
             let at = parts.partition_point(|(other, ..)| other <= id);
-            parts.insert(at, (id.clone(), room::granted(&asks, place), asks.is_small));
+            parts.insert(at, (id.clone(), room::granted(asks, place), asks.is_small));
         }
         for digest in &workload.status.overtook {
             let (project, class) = (workload.project().to_owned(), workload.class());

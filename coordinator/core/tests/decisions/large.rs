@@ -42,3 +42,21 @@ fn a_hello_settles_its_own_tasks_and_the_queue_and_a_tick_the_rest() {
     assert_eq!(orders(&mut shell, attach(3, again)), ["kill unknown"]);
     assert_eq!(orders(&mut shell, Input::Tick), ["start c70"]);
 }
+
+#[test]
+fn one_tick_starts_all_that_can_run_behind_the_front_of_the_queue() {
+    let mut shell = Shell::new();
+    shell.now = shell.now.plus(60_000);
+    shell.feed(Input::WorkerHello { session: SessionId(1), hello: hello("w1", 3) }, None);
+    for number in 0..70 {
+        let ranks = if (20..23).contains(&number) { 1 } else { 4 };
+        let spec = json!({ "name": format!("c{number}"), "argv": ["a"], "ranks": ranks });
+        let spec = serde_json::from_value(spec).expect("a command");
+        shell.now = shell.now.plus(1);
+        assert!(
+            orders(&mut shell, Command::Submit { owner: String::new(), spec }.into()).is_empty()
+        );
+    }
+    assert!(shell.leader.is_large());
+    assert_eq!(orders(&mut shell, Input::Tick), ["start c20", "start c21", "start c22"]);
+}
