@@ -27,6 +27,11 @@ impl Waits {
         self.0.get(&(kind.to_owned(), id.to_owned())).map(String::as_str)
     }
 
+    /// The ids of the records of a kind that wait.
+    pub fn ids(&self, kind: &str) -> impl Iterator<Item = &str> {
+        self.0.keys().filter(move |(own, _)| own == kind).map(|(_, id)| id.as_str())
+    }
+
     /// The reason to show for a record, in place of the one that is `recorded` in its status.
     pub fn reason(&self, kind: &str, id: &str, recorded: &str) -> String {
         let Some(why) = self.of(kind, id) else { return recorded.to_owned() };

@@ -1,13 +1,16 @@
 //! The first page: what runs, waits and has failed, the workers, and the cost.
 
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator, Query, Wanted};
 use api::records::{KIND_ENDPOINT, KIND_JOB, Phase, WorkerState, WorkerView};
 use api::shown::{self, clip};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_RUN, RUN_KINDS};
 use api::{count, now_ms};
+use client::Waits;
+use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::run::Run;
 use maud::{Markup, html};
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::page::{Page, Result};
@@ -21,6 +24,8 @@ const SHOWN_MAX: usize = 8;
 const COUNTED_MAX: u32 = 100;
 /// Workers that are shown. Those with a problem come first.
 const WORKERS_MAX: usize = 200;
+/// Ids in one filter.
+const IDS_MAX: usize = 100;
 const DAY_MS: u64 = 86_400_000;
 
 /// The runs that meet some conditions, and were created or have ended last.
@@ -106,13 +111,13 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         read("created", COUNTED_MAX, runs(), &[]),
         read("ended", COUNTED_MAX, has_failed(), &[]),
     )?;
-    let (running, waiting, failed, ended, paid, endpoints, workers) = tokio::try_join!(
+    let (running, waiting, failed, ended, paid, (endpoints, troubled), workers) = tokio::try_join!(
         read("created", COUNTED_MAX, runs(), &plain),
         read("created", COUNTED_MAX, vec![is(json!(["queued"])), counts()], &no_trial),
         read("ended", COUNTED_MAX, has_failed(), &no_trial),
         read("ended", 5, vec![is(json!(["succeeded", "stopped"])), is_kept()], &plain),
         Group::read(&visit, &[KIND_JOB, KIND_COMMAND], "ended", COUNTED_MAX, vec![is_recent()]),
-        crate::endpoint::all(&visit),
+        endpoints(&visit, &waits),
         all_workers(&visit),
     )?;
     let is_new = searches.0.is_empty()
@@ -130,17 +135,9 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             count(priced, "worker")
         ),
     };
-    let troubled: Vec<_> = endpoints
-        .iter()
-        .filter(|it| {
-            it.status.phase == Phase::Failed
-                || it.status.failure.is_some()
-                || waits.of(KIND_ENDPOINT, &it.id).is_some()
-        })
-        .collect();
     let body = html! {
         .figures {
-            (figure("Running", all_running.count(), &format!("and {}", count(endpoints.len(), "endpoint"))))
+            (figure("Running", all_running.count(), &format!("and {}", count(endpoints, "endpoint"))))
             (figure("Waiting", queue.len(), "in the queue"))
             (figure("Failed", all_failed.count(), "in the last 24 hours"))
             (figure("Slots in use", format!("{used} of {slots}"), &price))
@@ -183,6 +180,25 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         @if visit.may_create() { a.button.primary href="/new/job" { "New job" } }
     };
     Ok(Page { is_live: true, actions, ..Page::new("Overview", body) }.placed("/", ["jobs"]))
+}
+
+/// The number of endpoints, and those that need attention. Reading all of them would take most of the page's time.
+async fn endpoints(visit: &Visit, waits: &Waits) -> Result<(usize, Vec<EndpointRecord>)> {
+    let (kinds, wanted) = (vec![KIND_ENDPOINT.into()], Wanted::Cells(Vec::new()));
+    let all = visit.client.query_all::<IgnoredAny>(Query { kinds, wanted, ..Query::default() });
+    let waiting = Vec::from_iter(waits.ids(KIND_ENDPOINT));
+    let failed = [
+        Condition::new("state", Operator::Equal, "failed"),
+        Condition::new("failure", Operator::NotEqual, Value::Null),
+    ];
+    let waiting = waiting.chunks(IDS_MAX).map(|ids| Condition::new("id", Operator::In, ids));
+    let mut troubled = Vec::<EndpointRecord>::new();
+    for condition in Vec::from_iter(waiting.chain(failed)) {
+        troubled.extend(visit.client.records(KIND_ENDPOINT, vec![condition]).await?);
+    }
+    troubled.sort_by(|one, other| one.id.cmp(&other.id));
+    troubled.dedup_by(|one, other| one.id == other.id);
+    Ok((all.await?.len(), troubled))
 }
 
 /// The workers, with the lost ones. Those that have left need no attention.

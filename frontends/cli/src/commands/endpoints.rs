@@ -197,7 +197,7 @@ async fn conclude(
     if let Some(failure) = status.failure.as_deref().filter(|it| *it != GIVEN_UP).map(worker::plain)
     {
         return waits(format!(
-            "returns to `{}`, because the new model fails: {failure}",
+            "returns to `{}`, because the update has failed: {failure}",
             first.spec.model
         ));
     }
