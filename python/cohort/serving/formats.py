@@ -20,6 +20,7 @@ ALIASES = {"csv": CSV, "libsvm": LIBSVM, "text/x-libsvm": LIBSVM}
 # One short line of libsvm can name any column. This many numbers need 2 GiB.
 CELLS_MAX = 1 << 28
 MANY_ROWS = 16
+ONE_ROW = re.compile(rb"[-.0-9]+(?:,[-.0-9]+){0,999}\n?")
 # Parts of the content types that are left to the reader of tables.
 TABLES = re.compile(r"text/(?!libsvm)|json|parquet|spreadsheet|excel|octet-stream|gzip|zstd")
 # What JSON can have around its rows.
@@ -99,6 +100,8 @@ def plain_rows(body: bytes, names: Sequence[str] = ()) -> Any:
     import numpy
 
     try:
+        if not names and ONE_ROW.fullmatch(body):
+            return numpy.array([list(map(float, body.split(b",")))])
         lines = body.decode().rstrip().splitlines()
         if names and lines[:1] == [",".join(names)]:
             del lines[0]
@@ -249,7 +252,8 @@ def write_array(prediction: Any, accept: str, separator: str = "\n") -> Answer:
     except (ValueError, RuntimeError):
         return write_values(prediction, kind)
     if kind == JSON:
-        return write_json(data.tolist()), JSON
+        # Python writes integers as JSON does, and much sooner.
+        return (str if data.dtype.kind in "iu" else write_json)(data.tolist()), JSON
     if kind == NPY:
         return write_npy(data), NPY
     rows = data.reshape(len(data), -1) if data.ndim else data.reshape(1, 1)

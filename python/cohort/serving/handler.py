@@ -59,8 +59,8 @@ class Handler:
             before(str(folder))
         self.model = model = load(str(folder)) if load else given.load(folder)
         self.is_binary_mutable = given.is_torchserve
-        # A model can have kept the context of model_fn.
-        self.has_context = is_own or bool(context and module)
+        # A model can have kept the context of model_fn. A Response of Flask also goes through it.
+        self.has_context = bool(self.encode or self.transform or (context and module))
         if pipelines.is_pipeline(model) and not (load and (predict or self.transform)):
             given = defaults.HuggingFace() if is_own else Forms(model)
             if not load and pipelines.is_own_image():
