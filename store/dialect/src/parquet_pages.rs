@@ -3,7 +3,7 @@
 //! The `parquet` crate fills as much memory as a page claims to need, before it reads the page.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -29,6 +29,15 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
 /// A file, and whether its compression is one that shrinks a page at most 256 times.
 struct Chunk(Arc<File>, bool);
 
+/// Fails only when it is read: the crate also asks for readers where there is no header.
+struct Refused;
+
+impl Read for Refused {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::Error::other("a page is damaged"))
+    }
+}
+
 impl Length for Chunk {
     fn len(&self) -> u64 {
         self.0.len()
@@ -36,20 +45,22 @@ impl Length for Chunk {
 }
 
 impl ChunkReader for Chunk {
-    type T = BufReader<File>;
+    type T = Box<dyn Read + Send>;
 
     /// The header of a page begins with three numbers in Thrift: its type, its size, and its compressed size.
     fn get_read(&self, start: u64) -> Result<Self::T> {
         let mut reader = self.0.get_read(start)?;
         let mut header = reader.fill_buf()?;
-        let mut next =
-            || header.split_off_first().filter(|it| **it == 0x15).and(varint(&mut header));
-        match [next(), next(), next()].map(|it| it.map(|it| u64::from(it as u32 >> 1))) {
-            [Some(..4), Some(size), Some(stored)] if self.1 && size > (stored + (1 << 20)) << 8 => {
-                Err(damaged())
-            }
-            _ => Ok(reader),
-        }
+        // The crate ignores the types of the fields.
+        let mut next = || {
+            header.split_off_first().filter(|it| **it >> 4 == 1)?;
+            header.iter().take(5).find(|it| **it < 128).and(varint(&mut header))
+        };
+        let is_sound = match [next(), next(), next()].map(|it| u32::try_from(it?).ok()) {
+            [Some(_), Some(size), Some(stored)] => size >> 9 <= (stored >> 1) + (1 << 20),
+            _ => false,
+        };
+        Ok(if is_sound || !self.1 { Box::new(reader) } else { Box::new(Refused) })
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {

@@ -185,6 +185,15 @@ impl Part {
             .filter(|it| !it.is_empty())
             .map(|names| Options { names: names.to_vec(), ..Options::clone(options) });
         let separator = if it.format == Format::Csv { options.separator()? } else { Some(b',') };
+        if separator.is_none()
+            && let Some(named) = begin.strip_prefix(b"sep=")
+            && let Some(found) = String::from_utf8_lossy(named).chars().next()
+            && (!found.is_ascii() || found == '"')
+        {
+            return Err(format!(
+                "names the separator `{found}` in its first line: save it with one such as `;` or `,`"
+            ));
+        }
         let head = Head::find(
             &begin,
             (separator, quote),

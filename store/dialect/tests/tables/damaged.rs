@@ -43,6 +43,11 @@ fn pages_of_parquet_cannot_claim_gigabytes() {
         let file = [&file[..at], HUGE, &file[at + 1..]].concat();
         assert!(refusal(file).contains("a page is damaged"));
     }
+    // The same size before a field of another type, and with more bytes than it needs.
+    for size in [[HUGE, b"\x11"], [&[0xf1; 11], b"\x6d\x15"]] {
+        let file = [&file[..7], &size.concat(), &file[9..]].concat();
+        assert!(refusal(file).contains("a page is damaged"));
+    }
     let texts = Vec::from_iter((0..300).map(|at| ByteArray::from(&*format!("a{}", at * at))));
     for encoding in [Encoding::DELTA_LENGTH_BYTE_ARRAY, Encoding::DELTA_BYTE_ARRAY] {
         for version in [WriterVersion::PARQUET_1_0, WriterVersion::PARQUET_2_0] {
@@ -80,6 +85,11 @@ fn a_schema_of_parquet_is_nested_at_most_200_deep() {
         read.is_err_and(|why| why.contains("nested more than 200 deep"))
     };
     assert!(!nested(199) && nested(200));
+}
+
+#[test]
+fn a_separator_of_several_bytes_is_refused() {
+    assert!(refusal("sep=§\na§b\n1§2\n".into()).contains("names the separator `§`"));
 }
 
 #[test]
