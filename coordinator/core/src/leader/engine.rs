@@ -36,7 +36,7 @@ impl Leader {
         mut record: records::Workload<Spec>,
     ) -> Workload {
         self.rate_gang(&mut record.status);
-        self.remember(&record.id, &mut record.status);
+        self.remember(&mut record);
         let status = &record.status;
         draft.decided(format!("`{}` {}: {}", record.id, status.phase, status.reason));
         let workload = self.put_quietly(draft, record);

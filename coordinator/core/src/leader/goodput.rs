@@ -18,6 +18,8 @@ use crate::draft::Draft;
 
 /// Moments kept in a record, the newest. Each new generation adds two.
 const HISTORY_MAX: usize = 512;
+/// The same for replicas. They can live for years, and each update or scaling writes their record several times.
+const REPLICAS_HISTORY_MAX: usize = 64;
 /// How often the times of a running job are recorded.
 const LEDGER_MS: u64 = 10_000;
 /// Longest text of a moment, in bytes.
@@ -107,7 +109,10 @@ impl Leader {
     }
 
     /// Adds a moment to the history if the phase or the generation changes, after those that were waiting.
-    pub(super) fn remember(&mut self, name: &Name, status: &mut JobStatus) {
+    pub(super) fn remember(&mut self, record: &mut records::Workload<Spec>) {
+        let (name, status) = (&record.id, &mut record.status);
+        // A longer history of an earlier release keeps its length.
+        let kept = status.history.len().max(REPLICAS_HISTORY_MAX);
         let mut moments = self.moments.remove(name).unwrap_or_default();
         let before = self.index.get(name).map(|workload| (workload.phase(), workload.generation()));
         if before != Some((status.phase, status.generation)) {
@@ -115,6 +120,9 @@ impl Leader {
             moments.push(Moment { time_ms, generation, phase, text: status.reason.clone() });
         }
         moments.into_iter().for_each(|moment| record_moment(&mut status.history, moment));
+        if let Spec::Replicas(_) = record.spec {
+            status.history.drain(..status.history.len().saturating_sub(kept));
+        }
     }
 
     /// Records what the slots of the present gang cost. A new leader needs that for workers that it does not

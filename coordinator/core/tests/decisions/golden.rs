@@ -1339,3 +1339,19 @@ fn trace_event(event: &JobEvent) -> String {
         }
     }
 }
+
+#[test]
+fn replicas_keep_a_short_history() {
+    let mut stage = Stage::new();
+    let files =
+        r#"{"algorithm":"mlp","fact":{"key":"k","sha256":"","bytes":1,"step":0,"metrics":{}}}"#;
+    stage.command(&format!(r#"apply model m {{"files":{files}}}"#));
+    stage.command("deploy web model=m:1");
+    // Each leader starts the replica again.
+    for _ in 0..40 {
+        stage.command("new-leader");
+        stage.command("hello w1 slots=1");
+    }
+    let history = stage.workload("web").expect("deployed").status.history;
+    assert_eq!((history.len(), history[63].generation), (64, Generation(40)));
+}
