@@ -4,4 +4,5 @@
 set -euo pipefail
 export COHORT_OFFLINE=1
 cd "$(dirname "$0")/.."
-exec cargo test --release -p cohort-coordinator-core --test decisions load -- --ignored --nocapture
+# With `-p cohort`, the dependencies are those of a release build, and are not built again.
+exec cargo test --release -p cohort -p cohort-coordinator-core --test decisions load -- --ignored --nocapture

@@ -11,4 +11,5 @@ else
     export SIMULATION_SEEDS=${1:-10000} SIMULATION_FIRST=${2:-0}
 fi
 cd "$(dirname "$0")/.."
-cargo test --release --locked -p cohort-coordinator-core --test decisions simulation::many_seeds -- --ignored --nocapture || exit 1
+# With `-p cohort`, the dependencies are those of a release build, and are not built again.
+cargo test --release --locked -p cohort -p cohort-coordinator-core --test decisions simulation::many_seeds -- --ignored --nocapture || exit 1

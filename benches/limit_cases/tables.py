@@ -174,6 +174,8 @@ refuses(
     at="untried",
 )
 LIMITS = "python/tests/monitor/test_monitor_limits.py"
+row("a row of the data")
+tested("8 MiB", LIMITS, "test_a_long_last_row_is_not_left_out")
 row("columns; classes")
 refuses("2,000", "2,000 columns", compare, at="untried")
 tested("2,000", LIMITS, "test_classes")
