@@ -1,7 +1,8 @@
 """Simulated workers. Each has a connection of its own to the leader and speaks the real protocol, but starts no process.
 
 A job reports that it trains until it is stopped, or finishes at once if its name begins with `MODEL`. A replica answers every request.
-All workers share one process, apart from the one that measures.
+All workers share one process, apart from the one that measures. A connection costs it more than it costs the leader, so only some workers
+connect at a time, and they share what they know of the leader. Otherwise this process would miss the heartbeats of the others.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ Json = dict[str, Any]
 MODEL = "served"
 ANSWER = b'{"predictions":[1]}'
 FINGERPRINT = "simulated"
+CONNECTING_MAX = 50
 
 
 @dataclass
@@ -64,16 +66,23 @@ class Worker:
         except (asyncio.IncompleteReadError, OSError):
             writer.close()
 
-    async def run(self, credentials: grpc.ChannelCredentials) -> None:
+    async def run(self, credentials: grpc.ChannelCredentials, turns: asyncio.Semaphore) -> None:
         server = await asyncio.start_server(self.answer, "127.0.0.1", 0)
         self.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        addresses = self.plan.coordinators
         while True:
-            for address in self.plan.coordinators:
-                async with grpc.aio.secure_channel(address, credentials, rpc.OPTIONS) as channel:
-                    await self.attach(channel)
+            await turns.acquire()
+            address = addresses[0]
+            async with grpc.aio.secure_channel(address, credentials, rpc.OPTIONS) as channel:
+                if await self.attach(channel, turns):
+                    continue
+            if address == addresses[0]:
+                addresses.append(addresses.pop(0))
             await asyncio.sleep(random.uniform(0.2, 0.6))
+            turns.release()
 
-    async def attach(self, channel: grpc.aio.Channel) -> None:
+    async def attach(self, channel: grpc.aio.Channel, turns: asyncio.Semaphore) -> bool:
+        """Returns whether it was welcome. That ends its turn."""
         self.outbox = asyncio.Queue()
         self.outbox.put_nowait(
             {
@@ -97,6 +106,7 @@ class Worker:
             while isinstance(frame := await call.read(), bytes):
                 message = json.loads(rpc.bytes_of(frame, 2) or b"null")
                 if message and message["message"] == "welcome":
+                    turns.release()
                     self.counts.attached += 1
                     self.counts.sessions += 1
                     seconds = float(message["heartbeat"].removesuffix("ms")) / 1e3
@@ -110,6 +120,7 @@ class Worker:
             for task in running:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
+        return len(running) > 1
 
     async def write(self, call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
         sequence = 0
@@ -168,6 +179,7 @@ class Worker:
 
 async def simulate(plan: Plan, pipe: Connection) -> None:
     counts, credentials = Counts(), rpc.credentials(plan.files)
+    turns = asyncio.Semaphore(CONNECTING_MAX)
 
     def tell_counts() -> None:
         while pipe.recv():
@@ -176,7 +188,7 @@ async def simulate(plan: Plan, pipe: Connection) -> None:
     threading.Thread(target=tell_counts, daemon=True).start()
     async with asyncio.TaskGroup() as group:
         for number in range(plan.workers):
-            group.create_task(Worker(plan, counts, f"w{number}").run(credentials))
+            group.create_task(Worker(plan, counts, f"w{number}").run(credentials, turns))
             await asyncio.sleep(0.002)
 
 
