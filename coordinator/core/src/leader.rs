@@ -89,6 +89,8 @@ pub struct Leader {
     node: NodeId,
     /// When it began to lead.
     since: Millis,
+    /// Until when it waits for the workers, and how often its pauses have extended that since one has come back.
+    grace: (Millis, u32),
     /// The time of the present decision.
     now: Millis,
     index: Index,
@@ -150,6 +152,7 @@ impl Leader {
         let ended = names::ended(records, options.retention_ms.is_some());
         let starting = index.placed().map(|workload| workload.id.clone()).collect();
         Self {
+            grace: (now.plus(options.grace_ms), 0),
             options,
             node,
             since: now,
@@ -351,7 +354,7 @@ impl Leader {
             debug_assert_eq!(self.usage, usage::Usage::new(self.index.placed()));
             let overdue = self.index.queue().filter(|workload| workload.overdue(now).is_some());
             self.due.extend(overdue.map(|workload| workload.id.clone()));
-            self.is_settled = false;
+            (self.is_settled, self.queue_state.is_unfinished) = (false, true);
             self.expire(draft);
         }
         if reach >= Reach::Slots {
@@ -374,7 +377,7 @@ impl Leader {
             looked_at.insert(id);
         }
         if reach >= Reach::Slots && !draft.has_writes() {
-            self.schedule(draft, reach == Reach::Cluster);
+            self.schedule(draft);
         }
         if reach >= Reach::Slots && !draft.has_writes() {
             self.expire_records(draft, records);

@@ -464,13 +464,14 @@ impl Term {
             // This only extends leases and other waits.
             self.leader.decide(&self.records, now, Input::WasAway { milliseconds });
         }
-        let changes_workers = matches!(
-            input,
-            Input::Tick
-                | Input::WorkerHello { .. }
-                | Input::WorkerDetached { .. }
-                | Input::WorkerMessage { message: WorkerMessage::Leaving { .. }, .. }
-        );
+        let changes_workers = match input {
+            // Thousands come at once, and the next tick records them together.
+            Input::WorkerHello { .. } | Input::WorkerDetached { .. } => !self.leader.is_large(),
+            Input::Tick | Input::WorkerMessage { message: WorkerMessage::Leaving { .. }, .. } => {
+                true
+            }
+            _ => false,
+        };
         let decision = self.leader.decide(&self.records, now, input);
         if let Some(fault) = self.leader.misled() {
             return Err(fault.clone().into());

@@ -37,7 +37,7 @@ fn trim_the_heap_of_c() {
         loop {
             tokio::time::sleep(std::time::Duration::from_secs(10)).await;
             // SAFETY: it only returns free pages, under the locks of the heaps.
-            unsafe { libc::malloc_trim(0) };
+            let _ = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
         }
     });
 }

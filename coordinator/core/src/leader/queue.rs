@@ -34,7 +34,7 @@ pub(super) struct QueueState {
     pub(super) first: BTreeMap<String, Name>,
     /// Projects whose queued workloads all wait for their quota or budget.
     pub(super) barred: BTreeSet<String>,
-    /// The last cycle over the whole queue ended at its first change, so there may be more.
+    /// Since the last tick, no cycle has got to the end of the queue. Each stops at its first change.
     pub(super) is_unfinished: bool,
 }
 

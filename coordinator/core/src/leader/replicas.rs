@@ -145,8 +145,11 @@ impl Leader {
         };
         let mut ready: BTreeMap<Rank, SocketAddr> =
             presence.present.iter().filter_map(address).collect();
-        // Replicas go on serving while their workers look for a new leader.
-        let unknown = presence.away.iter().filter(|it| !self.workers.contains_key(&it.worker));
+        // Replicas go on serving while their workers look for a new leader. None looks for one that only reads.
+        let unknown = presence
+            .away
+            .iter()
+            .filter(|it| self.options.reconciles && !self.workers.contains_key(&it.worker));
         ready.extend(unknown.filter_map(|it| endpoint.status.replicas.get_key_value(&it.rank)));
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
             gang.ready_since.retain(|rank, _| ready.contains_key(rank));

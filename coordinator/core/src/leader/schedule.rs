@@ -56,14 +56,16 @@ impl Leader {
     /// Places the first queued workload that can run, preempts another one for it, or records why it waits. One
     /// transaction at most.
     ///
-    /// Unless `whole`, only the front of the queue is looked at: there may be thousands behind.
-    pub(super) fn schedule(&mut self, draft: &mut Draft, whole: bool) {
-        let (now, whole) = (self.now, std::mem::take(&mut self.queue_state.is_unfinished) || whole);
+    /// Between ticks, only the front of the queue is looked at: there may be thousands behind.
+    pub(super) fn schedule(&mut self, draft: &mut Draft) {
+        let (now, whole) = (self.now, std::mem::take(&mut self.queue_state.is_unfinished));
         if self.is_settled && !whole {
             return;
         }
         self.gives.clear();
-        self.starting = self.unstarted().map(|(workload, _)| workload.id.clone()).collect();
+        if whole || self.index.queue().next().is_some() {
+            self.starting = self.unstarted().map(|(workload, _)| workload.id.clone()).collect();
+        }
         let is_queued =
             |id: &Name| self.index.get(id).is_some_and(|it| it.phase() == Phase::Queued);
         self.queue_state.promised.retain(is_queued);
@@ -91,8 +93,7 @@ impl Leader {
             self.is_settled = true;
             return;
         };
-        self.queue_state.is_unfinished =
-            whole && (self.index.len() <= REASONS_AT_ONCE || !matches!(change, Change::Wait(_)));
+        self.queue_state.is_unfinished = whole && !self.is_deferred(&change);
         match change {
             Change::Begin(mut gang, overtook) => {
                 self.lease_addresses(&workload, &mut gang);
@@ -105,6 +106,10 @@ impl Leader {
             Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar),
             Change::Wait(wait) => self.change(draft, &workload, |status| status.wait_for(wait)),
         }
+    }
+
+    fn is_deferred(&self, change: &Change) -> bool {
+        matches!(change, Change::Wait(_)) && self.index.len() > REASONS_AT_ONCE
     }
 
     /// Goes along the queue until something is to be written.
@@ -151,6 +156,11 @@ impl Leader {
             let wait =
                 wait.filter(|it| workload.status.wait.as_ref() != Some(it)).map(Change::Wait);
             if let Some(change) = change.or_else(give_up).or(wait) {
+                // Thousands of reasons must not hold up a workload behind them that can start.
+                if self.is_deferred(&change) {
+                    found.change.get_or_insert((workload.clone(), change));
+                    continue;
+                }
                 found.change = Some((workload.clone(), change));
                 break;
             }
@@ -169,6 +179,6 @@ impl Leader {
 
     /// Whether the time that a new leader gives workers to connect is over.
     pub(super) fn is_past_grace(&self, now: Millis) -> bool {
-        now.since(self.since) >= self.options.grace_ms
+        now >= self.grace.0
     }
 }

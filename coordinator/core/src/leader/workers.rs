@@ -189,6 +189,11 @@ impl Leader {
         } = hello;
         resources.labels.insert(WORKER_LABEL.to_owned(), name.to_string());
         let former = self.workers.remove(&name);
+        // Thousands can take longer than the grace period, so it lasts while they keep coming.
+        if former.is_none() && !self.is_past_grace(now) {
+            let pause = self.options.lease_ms.min(self.options.grace_ms / 4);
+            self.grace = (self.grace.0.max(now.plus(pause)), 0);
+        }
         if let Some(replaced) = former.as_ref().and_then(|worker| worker.session) {
             self.sessions.remove(&replaced);
             let reason = format!("worker `{name}` opened a newer session");
@@ -398,6 +403,11 @@ impl Leader {
             }
         }
         shift(&mut self.since);
+        let (until, excused) = self.grace;
+        if excused < EXCUSES_MAX && until.plus(milliseconds) > now {
+            let longest = now.plus(self.options.grace_ms);
+            self.grace = (until.plus(milliseconds).min(longest), excused + 1);
+        }
     }
 
     /// Loses workers whose lease has run out.

@@ -1352,6 +1352,6 @@ fn replicas_keep_a_short_history() {
         stage.command("new-leader");
         stage.command("hello w1 slots=1");
     }
-    let history = stage.workload("web").expect("deployed").status.history;
+    let history = stage.shell.endpoint("web").expect("deployed").status.history;
     assert_eq!((history.len(), history[63].generation), (64, Generation(40)));
 }

@@ -45,10 +45,15 @@ fn a_hello_settles_its_own_tasks_and_the_queue_and_a_tick_the_rest() {
 
 #[test]
 fn one_tick_starts_all_that_can_run_behind_the_front_of_the_queue() {
+    // With more than 1,024, the reasons of those before them are recorded later.
+    [70, 1_100].into_iter().for_each(starts_behind_the_front);
+}
+
+fn starts_behind_the_front(queued: u32) {
     let mut shell = Shell::new();
     shell.now = shell.now.plus(60_000);
     shell.feed(Input::WorkerHello { session: SessionId(1), hello: hello("w1", 3) }, None);
-    for number in 0..70 {
+    for number in 0..queued {
         let ranks = if (20..23).contains(&number) { 1 } else { 4 };
         let spec = json!({ "name": format!("c{number}"), "argv": ["a"], "ranks": ranks });
         let spec = serde_json::from_value(spec).expect("a command");
