@@ -382,7 +382,7 @@ def checkpoints(c: Cluster, _: int) -> None:
         time.sleep(15)
         return sum(it.stat().st_size for it in (c.store / "records").rglob("*") if it.is_file())
 
-    assert archived(2500) < 2500 * 32
+    assert archived(4000) < 4000 * 32
     assert archived(1500) > 1500 * 32
 
 
