@@ -16,6 +16,7 @@
 //! - a generation is placed only when no task of the former one can still run.
 
 mod archive;
+mod asks;
 mod backfill;
 mod client;
 mod cycle;

@@ -12,8 +12,9 @@ use std::cell::OnceCell;
 use api::ids::Name;
 
 use super::Leader;
+use super::asks::Asks;
 use super::index::Workload;
-use super::room::{self, Asks, Room, Rooms, place};
+use super::room::{self, Room, Rooms, place};
 use crate::decision::Millis;
 
 /// Time limits do not count the start of a workload, nor its last checkpoint.

@@ -12,11 +12,12 @@ use api::spec::Spec;
 use api::units::Span;
 
 use super::Leader;
+use super::asks::Asks;
 use super::backfill::{Head, Stay};
 use super::index::Workload;
 use super::preempt::{Claim, Victim};
 use super::queue::{Capacity, Entry, Shapes};
-use super::room::{self, Asks, Room, Rooms, place};
+use super::room::{self, Room, Rooms, place};
 use super::shares::{Holder, over_quota};
 use super::usage::Usage;
 use crate::decision::Millis;

@@ -9,11 +9,11 @@ use api::resources::TaskResources;
 use api::spec::limit::Limit;
 
 use super::Leader;
+use super::asks::Asks;
 use super::cycle::{Cycle, Step};
 use super::index::Workload;
 use super::preempt::called;
 use super::queue::{Capacity, Entry};
-use super::room::Asks;
 use super::shares::over_quota;
 use super::wait::used_ms;
 use crate::decision::Millis;

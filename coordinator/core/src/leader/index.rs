@@ -14,7 +14,7 @@ use api::records::{self, Phase, Placement, Processes};
 use api::spec::Spec;
 use api::spec::command::CommandSpec;
 
-use super::room::Asks;
+use super::asks::Asks;
 use crate::kinds::publish::is_unpublished;
 use crate::records::Records;
 use crate::transaction::RecordKey;

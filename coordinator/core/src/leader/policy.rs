@@ -15,9 +15,9 @@ use api::spec::command::{CommandSpec, PING_VARIABLE};
 use api::spec::serving::Serving;
 
 use super::Leader;
+use super::asks::Asks;
 use super::client::{check_endpoint, check_job};
 use super::index::Workload;
-use super::room::Asks;
 use super::train::{begins_at, rank_assignment};
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;

@@ -16,8 +16,9 @@ use api::queue::Cause;
 use api::records::KIND_REPLICAS;
 
 use super::Leader;
+use super::asks::Asks;
 use super::index::Workload;
-use super::room::{Asks, Room};
+use super::room::Room;
 use super::shares::{Amount, over_quota};
 use super::usage::Usage;
 use crate::decision::Millis;

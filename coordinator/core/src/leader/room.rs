@@ -8,27 +8,12 @@ use api::protocol::tenant::Isolation;
 use api::queue::Hosts;
 use api::records::Placement;
 use api::resources::{GrantedResources, HostResources, InstanceSize};
-use api::units::ByteSize;
 
 use super::Leader;
+use super::asks::Asks;
 use super::index::Workload;
 use super::workers::Worker;
 use crate::text::count;
-
-/// What a task needs of its host, beside a slot.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Asks {
-    pub(super) cpus: Option<f64>,
-    pub(super) memory: Option<ByteSize>,
-    pub(super) gpus: u32,
-    pub(super) hosts: Hosts,
-    /// It is a replica or an app that asks for none of these resources, so it uses an endpoint slot where there are such.
-    pub(super) is_small: bool,
-    /// Absent: the question is only about resources.
-    pub(super) project: Option<String>,
-    /// The least level of a worker that can read it.
-    pub(super) level: u32,
-}
 
 /// What is free on one worker. Resources that the worker did not report are unlimited.
 #[derive(Clone, Debug, PartialEq)]
@@ -384,6 +369,7 @@ pub(super) fn place(free: &BTreeMap<Name, u32>, ranks: u32) -> Option<Vec<Placem
 #[cfg(test)]
 mod tests {
     use api::resources::GpuList;
+    use api::units::ByteSize;
 
     use super::*;
 
