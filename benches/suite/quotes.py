@@ -29,7 +29,7 @@ SENTENCES = {
         "At worst, it is {behind} % behind the best",
         "algorithms are {algorithms} times as fast** as",
         "a CSV file {flows} times as fast as pandas",
-        "{features} times as many reads as Feast's server",
+        "at least {features} times as many reads as Feast's server",
     ],
 }
 
@@ -69,7 +69,8 @@ def figures(measured: dict[str, Any], parts: dict[str, list[Row]]) -> dict[str, 
         "lora": ratios(*parts["lora"]),
         "algorithms": ratios(*(it for name in algorithms for it in parts[name])),
         "flows": ratios(row("flows", "flights as CSV")),
-        "features": ratios(row("features", "reads at the leader")),
+        # Feast has rounds with half its rate.
+        "features": short(min(row("features", "reads at the leader").values)),
     }
 
 

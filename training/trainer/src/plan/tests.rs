@@ -11,7 +11,7 @@ use super::search::{Plans, settle};
 use super::time::step_time;
 use crate::parallel::{Pipeline, Times, simulate};
 
-/// The model `gpt` in docs/benchmarks.md: 1,568 tokens per second.
+/// The model `gpt` of benches/train.py: 1,568 tokens per second with AVX-512.
 #[test]
 fn a_processor_is_calibrated_with_our_benchmark() {
     let sizes = TransformerSizes {
@@ -35,7 +35,7 @@ fn a_processor_is_calibrated_with_our_benchmark() {
     assert!((speed / 1568.0 - 1.0).abs() < 0.02, "{speed}");
 }
 
-/// The peak memory of a rank that trains SmolLM2-135M, as in docs/benchmarks.md.
+/// The peak memory of a rank that trains SmolLM2-135M, as benches/train.py measures it.
 #[test]
 fn memory_is_near_what_was_measured() {
     let sizes = TransformerSizes {
