@@ -12,7 +12,6 @@ mod task_lines;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use api::lock;
 use api::protocol::session::LogLine;
@@ -25,9 +24,6 @@ const JOB_BYTES_MAX: usize = 4 << 20;
 const TOTAL_BYTES_MAX: usize = 64 << 20;
 /// Largest number of jobs. Those without new lines for the longest time are dropped first.
 const JOBS_MAX: usize = 1024;
-/// Beyond so many jobs, those that were not used for so long are dropped. By then the store has their lines.
-const JOBS_KEPT: usize = 64;
-const QUIET: Duration = Duration::from_secs(120);
 /// Largest number of tasks per job whose last line is remembered, to recognise repeated lines.
 const TASKS_MAX: usize = 4096;
 /// Size of a line besides its text.
@@ -51,7 +47,7 @@ struct JobWindow {
     bytes: usize,
     next_sequence: BTreeMap<(Generation, Rank), u64>,
     changed: watch::Sender<u64>,
-    touched: Option<Instant>,
+    touched: u64,
 }
 
 impl JobWindow {
@@ -89,28 +85,15 @@ impl JobWindow {
 struct State {
     jobs: HashMap<Name, JobWindow>,
     bytes: usize,
+    clock: u64,
 }
 
 impl State {
     fn window(&mut self, job: &Name) -> &mut JobWindow {
-        let now = Instant::now();
-        if !self.jobs.contains_key(job) {
-            self.drop_quiet_windows(now);
-        }
+        self.clock += 1;
         let window = self.jobs.entry(job.clone()).or_default();
-        window.touched = Some(now);
+        window.touched = self.clock;
         window
-    }
-
-    fn drop_quiet_windows(&mut self, now: Instant) {
-        let unread = self.jobs.iter().filter(|(_, window)| window.changed.is_closed());
-        let mut quiet = Vec::from_iter(unread.filter_map(|(name, window)| {
-            window.touched.filter(|time| now - *time >= QUIET).map(|time| (time, name.clone()))
-        }));
-        quiet.sort();
-        for (_, name) in quiet.iter().take(self.jobs.len().saturating_sub(JOBS_KEPT)) {
-            self.bytes -= self.jobs.remove(name).map_or(0, |dropped| dropped.bytes);
-        }
     }
 
     fn drop_oldest_windows(&mut self) {
@@ -218,21 +201,6 @@ mod tests {
         window.push(&task, vec![line(1, "y"), line(2, "z")]);
         assert_eq!(sequences(&reader.read()), [2]);
         assert!(reader.read().is_empty());
-    }
-
-    #[test]
-    fn quiet_jobs_leave_the_memory_unless_they_are_new_or_followed() {
-        let window = Arc::new(LogWindow::default());
-        let (_, _reader) = window.snapshot(&task("followed", 0).workload);
-        for number in 0..200 {
-            window.push(&task(&format!("job-{number}"), 0), vec![line(0, "x")]);
-        }
-        let mut state = lock(&window.state);
-        assert_eq!(state.jobs.len(), 201);
-        state.drop_quiet_windows(Instant::now() + QUIET);
-        let has = |job| state.jobs.contains_key(&task(job, 0).workload);
-        assert_eq!(["followed", "job-136", "job-137"].map(has), [true, false, true]);
-        assert_eq!(state.bytes, (JOBS_KEPT - 1) * (1 + LINE_OVERHEAD));
     }
 
     #[test]
