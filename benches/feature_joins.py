@@ -123,7 +123,7 @@ def compare(args: argparse.Namespace, folder: Path) -> None:
     results.check("the join equals that of pandas", is_same(read("joined"), found["pandas"]))
     for peer in list(joins)[1:]:
         note = "" if is_same(found[peer], found["pandas"]) else "its result differs"
-        name = f"joining {args.rows:,} rows to them"
+        name = f"joining {args.rows:,} rows"
         results.ratio(name, seconds["ours"], seconds[peer], "s", peer=peer, note=note)
 
 
