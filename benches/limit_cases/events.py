@@ -17,14 +17,10 @@ def trigger(c: Cluster, number: int) -> None:
         c.apply("trigger", c.record("trigger", "first")["spec"])
 
 
-def cause_events(c: Cluster, count: int, *options: str) -> None:
+def cause_events(c: Cluster, count: int, overlap: str, setting: str = "") -> None:
     name = c.python("")
     line = "trigger create t --on command --changes tags.n --submit"
-    c.cli(
-        line,
-        c.file("[run]\nname = 'r'\ncommand = 'true'\nhost-label.no = 'host'", "a.toml"),
-        *options,
-    )
+    c.cli(line, c.file(f"[run]\nname = 'r'\ncommand = 'true'\n{setting}", "a.toml"), overlap)
     tag = {"kind": "command", "name": name, "remove": []}
     c.each(range(count), lambda n: c.command("tag", set={"n": str(n)}, **tag))
 
@@ -41,7 +37,7 @@ def runs_in_an_hour(c: Cluster, count: int) -> int:
 
 def waiting_events(c: Cluster, count: int) -> int:
     # The first one starts a run that never ends.
-    cause_events(c, count + 1, "--overlap=wait")
+    cause_events(c, count + 1, "--overlap=wait", "host-label.no = 'host'")
     c.until(lambda: status(c)["lost"])
     return int(status(c)["waiting"])
 

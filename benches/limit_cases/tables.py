@@ -54,7 +54,8 @@ def preview(c: Cluster, name: str, **query: Any) -> str:
 
 
 def previewed(c: Cluster, name: str) -> int:
-    return int(re.findall(r"([\d,]+) rows?", preview(c, name))[0].replace(",", ""))
+    """The rows after the last step."""
+    return int(re.findall(r"(\d+) × \d+", preview(c, name))[-1])
 
 
 def other_rows(c: Cluster, count: int) -> int:

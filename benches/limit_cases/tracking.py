@@ -116,13 +116,13 @@ untried("5 minutes", "it would keep a processor busy for as long")
 
 
 def dropped(c: Cluster, _: int) -> None:
-    """The store is back when the program ends."""
+    """The store takes the points of the first command, `n0`, only when it ends."""
     name = c.python(f"""import json, os, random, time
 for _ in range(12):
     with open(os.environ["CLUSTER_METRICS_FILE"], "a") as file:
         file.writelines(json.dumps(dict(a=random.random())) + "\\n" for _ in range(20_000))
     time.sleep(1)
-os.remove("{block(c, "jobs")}")""")
+os.remove("{block(c, "jobs/n0/metrics")}")""")
     found = c.until(lambda: (it := c.json("metrics", name))["curves"] and it)
     assert found["gaps"] and 0 < counts(c, name)["a"] < 240_000, found
 
