@@ -193,7 +193,8 @@ def long_curve(c: Cluster, count: int) -> None:
 row("logged points that are not")
 holds(
     "128 MiB, about 4,000,000; further calls wait for up to 20 s",
-    lambda c, _: unflushed(c, 4_000_000),
+    # These points have 16 bytes, half as many as those with a value and a usual name.
+    lambda c, _: unflushed(c, 128 * MIB // 16),
     is_slow=True,
 )
 
