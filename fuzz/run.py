@@ -214,7 +214,7 @@ def main() -> None:
         return
     folder, names = options.folder.resolve(), options.names or list(FUZZERS)
     os.environ["PYTHONPATH"] = str(ROOT / "python")
-    subprocess.run([PYTHON, "-B", HERE / "seeds.py", folder], check=True)
+    subprocess.run([PYTHON, "-B", HERE / "seeds.py", folder, *names], check=True)
     results = {name: fuzz(name, folder / name, options.seconds, options.findings) for name in names}
     print("\n| fuzzer | runs | edges covered | findings | not mended | seconds since the last |")
     print("|---|--:|--:|--:|--:|--:|")

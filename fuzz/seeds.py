@@ -1,4 +1,4 @@
-"""Writes the seeds and the dictionary of each fuzzer into FOLDER/NAME. Usage: seeds.py FOLDER"""
+"""Writes the seeds and the dictionary of each fuzzer into FOLDER/NAME. Usage: seeds.py FOLDER [NAME...]"""
 
 import datetime
 import decimal
@@ -141,8 +141,9 @@ def words(patterns: list[str]) -> Iterator[str]:
 def main() -> None:
     fuzzers = tomllib.loads((ROOT / "fuzz/fuzzers.toml").read_text())
     made = [*of_tests(), *parquet(), *gguf(), *messages(), *archives()]
-    for name, fuzzer in fuzzers.items():
-        folder = Path(sys.argv[1], name)
+    # Others may be running, and `archives` takes a change in its folder for a fault.
+    for name in sys.argv[2:] or fuzzers:
+        fuzzer, folder = fuzzers[name], Path(sys.argv[1], name)
         (folder / "seeds").mkdir(parents=True, exist_ok=True)
         seeds = [it.encode() for it in fuzzer.get("seeds", [])]
         seeds += [seed for own, seed in made if own == name and len(seed) <= fuzzer["bytes"]]

@@ -26,5 +26,11 @@ fn read(bytes: &[u8]) {
         let Some(next) = letters.map(String::from).find(|it| matcher.skip(it)) else { break };
         answer += &next;
     }
-    assert!(!matcher.may_end() || meets(schema, &answer), "{answer}");
+    // The grammar divides exactly, but `meets` reads a float, which keeps 15 digits.
+    let is_rounded = schema.contains("multipleOf")
+        && answer.split(|it| !matches!(it, '0'..='9' | '.')).any(|number| number.len() > 15);
+    // No grammar can keep free keys apart, and `meets` refuses one that is repeated.
+    let repeats =
+        || serde_json::from_str::<serde_json::Value>(&answer).is_ok() && !meets("true", &answer);
+    assert!(!matcher.may_end() || is_rounded || repeats() || meets(schema, &answer), "{answer}");
 }

@@ -234,6 +234,20 @@ fn free_text_ends_at_the_first_trigger() {
 }
 
 #[test]
+fn a_multiple_is_exact_beyond_the_digits_of_a_float() {
+    let grammar = schema(r#"{"multipleOf": 2.25}"#);
+    assert!(accepts(&grammar, "52311111111111111111.00"));
+    assert!(!accepts(&grammar, "52311111111111111112.00"));
+}
+
+#[test]
+fn only_a_key_that_the_schema_does_not_name_can_be_repeated() {
+    let grammar = schema(r#"{"properties": {"a": {}}, "additionalProperties": true}"#);
+    assert!(!accepts(&grammar, r#"{"a":1,"a":2}"#));
+    assert!(accepts(&grammar, r#"{"b":1,"b":2}"#));
+}
+
+#[test]
 fn any_choice_among_the_allowed_tokens_ends_in_a_valid_answer() {
     let form = r#"{"properties": {"code": {"pattern": "^(ab|é)+$", "minLength": 3, "maxLength": 5}, "free": {"maxLength": 4},
             "marks": {"items": {"type": "integer", "multipleOf": 7, "minimum": 10, "maximum": 99}, "maxItems": 3},
