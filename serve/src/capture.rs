@@ -165,7 +165,9 @@ pub(crate) async fn layer(
         return response;
     }
     lock(&exchange).output = Content::of(response.headers());
-    let answer = Some(Answer { capture, is_copied: output, has_ended: false });
+    let length = response.headers().get(header::CONTENT_LENGTH);
+    let left = length.and_then(|it| it.to_str().ok()?.parse().ok());
+    let answer = Some(Answer { capture, is_copied: output, left });
     response.map(|inner| Body::new(Copied { inner, exchange, answer }))
 }
 
@@ -180,7 +182,8 @@ struct Copied {
 struct Answer {
     capture: Arc<Capture>,
     is_copied: bool,
-    has_ended: bool,
+    /// The bytes still to come, if known. A stream can have its length only in the header.
+    left: Option<usize>,
 }
 
 impl HttpBody for Copied {
@@ -196,8 +199,13 @@ impl HttpBody for Copied {
         let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
         match (answer, data) {
             (None, Some(data)) => lock(exchange).input.add(data),
-            (Some(answer), Some(data)) if answer.is_copied => lock(exchange).output.add(data),
-            (Some(answer), None) => answer.has_ended |= frame.is_none(),
+            (Some(answer), Some(data)) => {
+                answer.left = answer.left.map(|left| left.saturating_sub(data.len()));
+                if answer.is_copied {
+                    lock(exchange).output.add(data);
+                }
+            }
+            (Some(answer), None) if frame.is_none() => answer.left = Some(0),
             _ => {}
         }
         Poll::Ready(frame)
@@ -215,7 +223,8 @@ impl HttpBody for Copied {
 impl Drop for Copied {
     fn drop(&mut self) {
         // The server does not ask a body of known length for its end.
-        let is_whole = |it: &&Answer| it.has_ended || self.inner.size_hint().exact() == Some(0);
+        let is_whole =
+            |it: &&Answer| it.left == Some(0) || self.inner.size_hint().exact() == Some(0);
         if let Some(answer) = self.answer.as_ref().filter(is_whole) {
             answer.capture.keep(std::mem::take(&mut lock(&self.exchange)));
         }
