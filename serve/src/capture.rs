@@ -165,8 +165,7 @@ pub(crate) async fn layer(
         return response;
     }
     lock(&exchange).output = Content::of(response.headers());
-    let length = response.headers().get(header::CONTENT_LENGTH);
-    let left = length.and_then(|it| it.to_str().ok()?.parse().ok());
+    let left = crate::container::length_of(response.headers());
     let answer = Some(Answer { capture, is_copied: output, left });
     response.map(|inner| Body::new(Copied { inner, exchange, answer }))
 }
@@ -183,7 +182,7 @@ struct Answer {
     capture: Arc<Capture>,
     is_copied: bool,
     /// The bytes still to come, if known. A stream can have its length only in the header.
-    left: Option<usize>,
+    left: Option<u64>,
 }
 
 impl HttpBody for Copied {
@@ -200,7 +199,7 @@ impl HttpBody for Copied {
         match (answer, data) {
             (None, Some(data)) => lock(exchange).input.add(data),
             (Some(answer), Some(data)) => {
-                answer.left = answer.left.map(|left| left.saturating_sub(data.len()));
+                answer.left = answer.left.map(|left| left.saturating_sub(data.len() as u64));
                 if answer.is_copied {
                     lock(exchange).output.add(data);
                 }
