@@ -232,7 +232,30 @@ impl Drop for Copied {
 
 #[cfg(test)]
 mod tests {
+    use futures::StreamExt;
+    use tower::Service;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_stream_is_kept_once_it_has_the_length_of_its_header() {
+        let capture = Capture::new(Settings { percent: 100, output: true, ..Settings::default() });
+        capture.open();
+        let answer = || async {
+            let parts = futures::stream::iter(["ab", "cd"].map(Ok::<_, std::io::Error>));
+            ([(header::CONTENT_LENGTH, "4")], Body::from_stream(parts))
+        };
+        let layer = axum::middleware::from_fn_with_state(Arc::clone(&capture), layer);
+        let mut router = axum::Router::new().fallback(answer).layer(layer);
+        // The first caller leaves halfway. Like the server, neither asks for the end.
+        for parts in [1, 2] {
+            let request = Request::post("/invocations").body(Body::empty()).expect("valid");
+            let body = router.call(request).await.expect("answers").into_body();
+            assert_eq!(body.into_data_stream().take(parts).count().await, parts);
+        }
+        let kept = &lock(&capture.waiting).exchanges;
+        assert_eq!(Vec::from_iter(kept.iter().map(|it| &it.output.bytes[..])), [b"abcd"]);
+    }
 
     #[test]
     fn the_share_holds_for_each_of_two_callers_that_take_turns() {
