@@ -137,7 +137,7 @@ def conversation(c: Cluster, responses: int, length: int = 0) -> None:
 
 
 row("decoded pixels")
-refuses("4 GiB", "{n} bytes", pixels, at="untried", is_slow=True, gib=5)
+refuses("4 GiB", "{n} bytes", pixels, at="untried", is_slow=True)
 row("files in a folder")
 refuses("4,000,000", "more than {n} files", files, at="untried", is_slow=True)
 refuses("64", "more than {n} folders", lambda c, n: picture(c, png(1, 1), depth=n), at="passes")

@@ -165,7 +165,7 @@ impl<'a> Rows<'a> {
             let spellings = self.spellings.entry(piece.labels[*number].clone()).or_default();
             spellings.insert(written.trim().to_owned());
         }
-        store.check_room().map_err(|m| source.malformed(m))?;
+        store.check_room(0).map_err(|m| source.malformed(m))?;
         let numbers: Vec<Result<u32, String>> =
             piece.labels.iter().map(|label| store.labels.number(label)).collect();
         for (at, (place, label)) in piece.rows.iter().enumerate() {

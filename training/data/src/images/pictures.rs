@@ -23,6 +23,7 @@ use crate::images::store::ImageStore;
 /// Pictures that are decoded in parallel and then appended in order. This bounds how many are in
 /// memory twice.
 const CHUNK: usize = 256;
+const SCALE_THEM: &str = "set hyperparameters.image_size to scale them";
 /// File extensions of pictures that are read.
 const READ: [&str; 11] =
     ["png", "jpg", "jpeg", "jpe", "jfif", "webp", "gif", "bmp", "dib", "tif", "tiff"];
@@ -218,8 +219,11 @@ pub(crate) fn read(
     let mut store = ImageStore::new(form.shape, expect);
     store.white = Some(255.0);
     store.ground = survey.shows_ground().then_some(form.ground);
+    let too_large = |m: String| source.malformed(format!("{m}: {SCALE_THEM}"));
+    // What the last chunk would find, before gigabytes are decoded.
+    store.check_room((pictures.len() - 1) / CHUNK * CHUNK).map_err(too_large)?;
     for chunk in pictures.chunks(CHUNK) {
-        store.check_room().map_err(|m| source.malformed(m))?;
+        store.check_room(0).map_err(too_large)?;
         let decoded: Vec<Result<PixelBuffer, String>> = chunk
             .par_iter()
             .map(|picture| {
@@ -293,7 +297,7 @@ impl Survey {
         let scaled = |own: usize| (own * wanted + longest / 2) / longest;
         let channels = if self.in_colour > 0 { 3 } else { 1 };
         let shape = Shape::new(scaled(height).max(1), scaled(width).max(1), channels)
-            .map_err(|m| format!("{m}: set hyperparameters.image_size to scale them"))?;
+            .map_err(|m| format!("{m}: {SCALE_THEM}"))?;
         let ground = match (self.bright, self.dark) {
             (0, _) => 255,
             (_, 0) => 0,
@@ -415,6 +419,16 @@ mod tests {
         let narrower = ImageGeometry { labels: vec!["cat".into()], ..set.geometry().clone() };
         let error = folder.images("", "train", Some(&narrower)).expect_err("unknown label");
         assert!(error.contains("dog/1.png") && error.contains("label `dog`"), "{error}");
+    }
+
+    #[test]
+    fn too_many_pixels_are_refused_with_advice() {
+        let (names, picture) = (Vec::from_iter((0..1025).map(|it| format!("a/{it}.png"))), grey(1));
+        let folder = Folder::of(&Vec::from_iter(names.iter().map(|it| (&it[..], &picture[..]))));
+        let (path, options) = (folder.path(""), ImageOptions { size: 2048, ..Default::default() });
+        let error = open_images(&Channel::new("train", &path), None, options).expect_err("4 GiB");
+        let error = error.to_string();
+        assert!(error.contains("4294967296 bytes") && error.contains(SCALE_THEM), "{error}");
     }
 
     #[test]

@@ -90,9 +90,9 @@ impl ImageStore {
         }
     }
 
-    /// An error if one more image would exceed the bound of a channel.
-    pub(crate) fn check_room(&self) -> Result<(), String> {
-        let next = self.pixels.bytes() + 4 * self.shape.values() as u64;
+    /// An error if there would be no room for an image after `ahead` more, which take at least a byte per value.
+    pub(crate) fn check_room(&self, ahead: usize) -> Result<(), String> {
+        let next = self.pixels.bytes() + (ahead as u64 + 4) * self.shape.values() as u64;
         if next > CHANNEL_BYTES_MAX {
             return Err(format!(
                 "the images decode to more than {CHANNEL_BYTES_MAX} bytes, the most that a rank \
