@@ -152,7 +152,10 @@ pub(crate) fn checked(
         )));
     }
     if known != Some(&spec.title) {
-        for (key, _) in records.live(ModelGroup::NAME, "") {
+        // Searching the text is much faster than parsing each of 50,000 groups.
+        let text = json!(spec.title).to_string();
+        let may_have = |json: &[u8]| str::from_utf8(json).is_ok_and(|json| json.contains(&text));
+        for (key, _) in records.live(ModelGroup::NAME, "").filter(|(_, it)| may_have(&it.json)) {
             if read(records, &key.id)?.is_some_and(|other| other.spec.title == spec.title) {
                 let (title, other) = (quoted(&spec.title), &key.id);
                 return Err(Refusal::Exists(format!(
