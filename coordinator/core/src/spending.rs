@@ -34,7 +34,7 @@ pub(crate) struct Account {
     user: String,
     /// That of the record that has started the workload, or else its own.
     kind: String,
-    tags: BTreeMap<String, String>,
+    pub(crate) tags: BTreeMap<String, String>,
 }
 
 impl Account {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the ledger changes in the transaction that moves a workload's `accounted_ms` on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::records::Phase;
 use api::spending::{Idle, Request};
@@ -18,8 +18,8 @@ use crate::spending::{self, Account, Entry, KIND_SPENT, KIND_USAGE};
 use crate::spent::{DAY_MS, Day, Spent, Used};
 use crate::transaction::RecordKey;
 
-/// Entries that the leader continues. When there are more, it begins new ones.
-const OPEN_MAX: usize = 10_000;
+/// Fewest new entries between two searches for those that can be closed.
+const CLOSE_AFTER: usize = 128;
 const HOUR_MS: u64 = 3_600_000;
 /// The default of [`Request::idle`].
 const IDLE_MS: u64 = 30 * 60_000;
@@ -29,13 +29,23 @@ const IDLE_MS: u64 = 30 * 60_000;
 pub(super) struct Ledger {
     /// The id and the sum of each entry.
     open: BTreeMap<(Day, Account), (String, Used)>,
+    /// The size of `open` at which some are closed.
+    crowded: usize,
     entries: u64,
     spent: BTreeMap<String, Spent>,
 }
 
 impl Ledger {
     pub(super) fn new(records: &Records) -> Self {
-        Self { open: BTreeMap::new(), entries: 0, spent: spending::recorded(records) }
+        let spent = spending::recorded(records);
+        Self { open: BTreeMap::new(), crowded: CLOSE_AFTER, entries: 0, spent }
+    }
+
+    /// Each trial has tags of its own, so few accounts with tags come back. One that does gets a new entry.
+    fn close_idle(&mut self, today: Day, active: &BTreeSet<Account>) {
+        self.open
+            .retain(|(day, it), _| *day >= today && (it.tags.is_empty() || active.contains(it)));
+        self.crowded = 2 * self.open.len() + CLOSE_AFTER;
     }
 }
 
@@ -52,8 +62,9 @@ impl Leader {
                 spent.add(day, &used);
                 draft.put(RecordKey::new(KIND_SPENT, &account.project), &*spent);
             }
-            if ledger.open.len() >= OPEN_MAX {
-                ledger.open.clear();
+            if ledger.open.len() >= ledger.crowded {
+                let active = self.index.active().map(|it| Account::of(it, it.spec.kind()));
+                ledger.close_idle(day, &active.collect());
             }
             let (id, sum) = ledger.open.entry((day, account.clone())).or_insert_with(|| {
                 ledger.entries += 1;
@@ -151,4 +162,26 @@ pub(super) fn check_budget(records: &Records, project: &str) -> Result<(), Refus
             "{why}: ask an administrator for `cluster project set {project} --budget AMOUNT`"
         )))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_entries_that_will_probably_grow_stay_open() {
+        let [plain, running, ended] =
+            [json!({}), json!({"t": "1"}), json!({"t": "2"})].map(|tags| {
+                let account = json!({"project": "lab", "user": "ann", "kind": "job", "tags": tags});
+                serde_json::from_value::<Account>(account).expect("an account")
+            });
+        let mut ledger = Ledger::new(&Records::default());
+        for (day, account) in [(1, &plain), (2, &plain), (2, &running), (2, &ended)] {
+            ledger.open.insert((Day(day), account.clone()), Default::default());
+        }
+        ledger.close_idle(Day(2), &[running.clone()].into());
+        assert_eq!(Vec::from_iter(ledger.open.into_keys()), [(Day(2), plain), (Day(2), running)]);
+    }
 }
