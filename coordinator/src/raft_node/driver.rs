@@ -23,6 +23,7 @@ use super::folder::FolderError;
 use super::handle::{Input, Proposal, ProposeError, RaftStatus, Shared};
 use super::options::RaftOptions;
 use super::outbox::Outgoing;
+use super::probes::Probes;
 use super::snapshot;
 use super::storage::{Batch, LogStore, Position};
 use super::transport::Transport;
@@ -104,6 +105,7 @@ pub(super) struct Driver {
     /// By log index.
     pending: BTreeMap<u64, Pending>,
     answers: Vec<Answer>,
+    probes: Probes,
     /// Records of a received snapshot that is not applied yet.
     received: Option<(Position, Records)>,
     /// The entry at which a failed snapshot is tried again.
@@ -126,6 +128,7 @@ impl Driver {
             applied,
             pending: BTreeMap::new(),
             answers: Vec::new(),
+            probes: Probes::default(),
             received: None,
             snapshot_retry: 0,
             needs_snapshot: false,
@@ -171,6 +174,7 @@ impl Driver {
             if now >= next_tick {
                 self.fix_election_timeout();
                 self.parts.raw.tick();
+                self.probes.tick();
                 self.ask_whether_removed();
                 // After a pause (slow disk, stopped process) there is only one tick. Several would look
                 // like a lost leader before its messages are read.
@@ -251,6 +255,7 @@ impl Driver {
                     return Ok(());
                 }
             }
+            _ if self.probes.repeats(&self.parts.raw.raft, &message) => return Ok(()),
             _ => {}
         }
         match self.parts.raw.step(message) {

@@ -36,6 +36,7 @@ mod logger;
 mod node;
 mod options;
 mod outbox;
+mod probes;
 mod restore;
 mod service;
 mod snapshot;

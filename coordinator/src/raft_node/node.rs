@@ -25,8 +25,8 @@ use super::service::RaftService;
 use super::storage::LogStore;
 use super::transport::Transport;
 
-/// Largest message with several entries. A larger entry is sent alone.
-const APPEND_BYTES_MAX: u64 = 1 << 20;
+/// Largest message with several entries. A larger entry is sent alone. Both ends of a stream keep a buffer of this size.
+const APPEND_BYTES_MAX: u64 = 256 << 10;
 /// Largest number of unconfirmed messages with entries to one peer: fewer than its outbox holds.
 const APPENDS_IN_FLIGHT: usize = 128;
 /// Size of uncommitted proposals from which a leader refuses further ones.

@@ -1,0 +1,60 @@
+//! Keeps a leader from sending the same entries hundreds of times to a follower that was paused.
+//!
+//! Such a follower answers all missed heartbeats at once. While raft-rs probes for the end of its log, each answer makes it
+//! send the entries again.
+
+use std::collections::BTreeSet;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, Raft, Storage};
+
+/// The probed peers that have answered a heartbeat since the last tick.
+#[derive(Default)]
+pub(super) struct Probes(BTreeSet<u64>);
+
+impl Probes {
+    /// Whether to drop a message. Raft allows for the loss of any.
+    pub(super) fn repeats(&mut self, raft: &Raft<impl Storage>, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgHeartbeatResponse
+            && message.term == raft.term
+            && raft.prs().get(message.from).is_some_and(|peer| {
+                // One that lacks nothing is sent nothing, and reads may wait for its answers.
+                peer.state == ProgressState::Probe && peer.matched < raft.raft_log.last_index()
+            })
+            && !self.0.insert(message.from)
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.0.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::storage::MemStorage;
+
+    use super::*;
+
+    #[test]
+    fn late_answers_cause_one_probe_per_tick() {
+        let store = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let mut raft = Raft::new(&raft::Config::new(1), store, &logger).expect("valid");
+        raft.become_candidate();
+        raft.become_leader();
+        let mut answer = Message { from: 2, to: 1, term: raft.term, ..Message::default() };
+        answer.set_msg_type(MessageType::MsgHeartbeatResponse);
+        let mut probes = Probes::default();
+        for ticks in 1..=2 {
+            for _ in 0..100 {
+                if !probes.repeats(&raft, &answer) {
+                    raft.step(answer.clone()).expect("a known peer");
+                }
+            }
+            assert_eq!(raft.msgs.len(), ticks);
+            probes.tick();
+        }
+        raft.mut_prs().get_mut(2).expect("a known peer").become_replicate();
+        assert!(!(0..100).any(|_| probes.repeats(&raft, &answer)));
+    }
+}
