@@ -13,7 +13,7 @@ use raft::{ProgressState, Raft, Storage};
 pub(super) struct Probes(BTreeSet<u64>);
 
 impl Probes {
-    /// Whether to drop a message. Raft allows for the loss of any.
+    /// Whether to drop a message. Raft allows for the loss of any; a read that needs this peer waits for the next tick.
     pub(super) fn repeats(&mut self, raft: &Raft<impl Storage>, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgHeartbeatResponse
             && message.term == raft.term

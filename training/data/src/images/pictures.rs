@@ -220,8 +220,11 @@ pub(crate) fn read(
     store.white = Some(255.0);
     store.ground = survey.shows_ground().then_some(form.ground);
     let too_large = |m: String| source.malformed(format!("{m}: {SCALE_THEM}"));
-    // What the last chunk would find, before gigabytes are decoded.
-    store.check_room((pictures.len() - 1) / CHUNK * CHUNK).map_err(too_large)?;
+    // The check of the last chunk, before gigabytes are decoded. Pictures of unknown classes take no room.
+    let before_last = pictures.iter().take((pictures.len() - 1) / CHUNK * CHUNK);
+    let ahead = before_last.filter(|it| expect.is_none() || store.labels.number(&it.label).is_ok());
+    let ahead = ahead.count();
+    store.check_room(ahead).map_err(too_large)?;
     for chunk in pictures.chunks(CHUNK) {
         store.check_room(0).map_err(too_large)?;
         let decoded: Vec<Result<PixelBuffer, String>> = chunk
