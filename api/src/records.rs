@@ -6,6 +6,7 @@
 pub(crate) mod checkpoint;
 mod envelope;
 pub(crate) mod phase;
+mod setup;
 mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ pub use self::envelope::{
     AnyRecord, DEFAULT_PROJECT, Desired, Record, Reference, place, project_name, stored_project,
 };
 pub use self::phase::Phase;
+pub use self::setup::{FailedSetup, SetupAttempts};
 pub use self::timeline::{Incident, Timeline};
 use crate::cost::Cost;
 use crate::data_report::ChannelReport;
@@ -199,6 +201,9 @@ pub struct JobStatus {
     pub wait: Option<Wait>,
     /// Number of the current or last group of processes; 0 before the first.
     pub generation: Generation,
+    /// The last generation that ran on another cluster, which has its logs and metrics; 0 unless it was adopted.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub adopted_generation: Generation,
     /// The processes of the current generation. While the workload is queued, and after its end:
     /// those of the last generation, until all have ended and everything they wrote is recorded.
     pub gang: Vec<Placement>,
@@ -210,6 +215,9 @@ pub struct JobStatus {
     /// How many of its `retries` a command has used. Progress does not give them back.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub retried: u32,
+    /// The workers that it avoids because its setup failed there.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub setup: SetupAttempts,
     /// What the processes of a command are in the current or last generation.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub processes: Processes,
@@ -291,6 +299,9 @@ pub struct JobStatus {
     /// Addresses of the replicas of an endpoint that accept requests.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replicas: BTreeMap<Rank, SocketAddr>,
+    /// Those of `replicas` whose workers have not connected to a new leader yet. They still get requests, but may be dead.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unconfirmed: BTreeSet<Rank>,
     /// Where the coordinators reach an app, from when its program is ready until it has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<SocketAddr>,
@@ -334,6 +345,11 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
+    /// The replicas that the current leader knows to accept requests.
+    pub fn ready_replicas(&self) -> impl Iterator<Item = Rank> {
+        self.replicas.keys().copied().filter(|rank| !self.unconfirmed.contains(rank))
+    }
+
     /// The mark at the `count`-th value, if the workload has reached it.
     pub fn mark(&self, count: u64) -> Option<&Mark> {
         self.marks.iter().find(|mark| mark.count == count)
@@ -582,7 +598,7 @@ pub enum WorkerState {
     Avoided,
     /// Its host is being checked: its tasks continue, and it gets no new ones.
     Checking,
-    /// The check of its host failed. The check is repeated.
+    /// Its host failed its check, or is cordoned because setups keep failing there. It is tried again later.
     Unhealthy,
     /// It has stopped answering without notice. Only the list of all workers has this state.
     Lost,
@@ -611,7 +627,7 @@ pub struct WorkerView {
     /// Whether it takes tasks.
     #[serde(default)]
     pub state: WorkerState,
-    /// Why it is leaving, draining, avoided, checked or unhealthy; else empty.
+    /// Why it is leaving, draining, avoided, checked, unhealthy or on probation; else empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
     /// Milliseconds until it counts as lost, if it sends nothing.

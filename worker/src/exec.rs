@@ -39,12 +39,14 @@ use api::protocol::environment::APART_VARIABLE;
 use api::provenance::Packages;
 use api::spec::buckets::Selection;
 use api::spec::command::{BUILD_MODULE, GIT_SECRET};
+use api::units::ByteSize;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use store::{Identity, Store, StoreError, read_packages};
 
 pub(crate) use cache::HostCache;
+pub(crate) use cache::cleaner::CacheCleaner;
 pub(crate) use confinement::{Client, Confinement};
 pub(crate) use container::Container;
 pub(crate) use image::Image;
@@ -66,6 +68,7 @@ use replica::Replica;
 pub(crate) use start::Start;
 pub(crate) use stored::StoredData;
 
+use crate::setup::Marker;
 use crate::tasks::run_folder::view::offer_view;
 use crate::working::Working;
 
@@ -124,6 +127,9 @@ pub struct ExecPlan {
     /// The file in which it tells the worker what it has [`Prepared`].
     #[serde(default)]
     pub(crate) prepared: Option<PathBuf>,
+    /// The token for its setup markers; absent: no worker reads its output.
+    #[serde(default)]
+    pub(crate) setup_token: Option<String>,
     /// The folder for its `sitecustomize.py`.
     #[serde(default)]
     pub(crate) site: Option<PathBuf>,
@@ -133,6 +139,9 @@ pub struct ExecPlan {
     /// The copies of our Python package, which that file lets it import.
     #[serde(default)]
     pub(crate) package: Option<HostCache>,
+    /// `worker.cache_size`.
+    #[serde(default)]
+    pub(crate) cache_size: Option<ByteSize>,
     /// How it gives up the rights of the worker, if roles are on.
     #[serde(default)]
     pub(crate) confinement: Option<Confinement>,
@@ -283,8 +292,9 @@ impl ExecPlan {
         // Fails only for an invalid signal.
         let _ = set_pdeathsig(Signal::SIGKILL);
         let plan: Self = serde_json::from_reader(io::stdin())?;
+        cache::set_size_limit(plan.cache_size);
         if let Some(confinement) = &plan.confinement {
-            confinement.limit(&plan)?;
+            confinement.limit(&plan).inspect_err(|_| plan.report_setup_failure())?;
         }
         Ok(plan)
     }
@@ -293,7 +303,22 @@ impl ExecPlan {
     /// another process runs `mpirun`, or the program is a server, this one waits for its end and exits.
     pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
         let Err(error) = self.start(channels);
+        // A secret is as wrong on any host, and `mpirun` may have run the user's program already.
+        if !matches!(error, ExecError::Secret(_) | ExecError::Mpi(_)) {
+            self.report_setup_failure();
+        }
         error
+    }
+
+    /// Tells the worker that this process ends without having started the user's program.
+    pub fn report_setup_failure(&self) {
+        self.write_marker(Marker::Failed);
+    }
+
+    fn write_marker(&self, marker: Marker) {
+        if let Some(token) = &self.setup_token {
+            marker.write(token);
+        }
     }
 
     fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError> {
@@ -320,7 +345,10 @@ impl ExecPlan {
         let (program, mut command) = self.prepare(&channels, former)?;
         let error = match &self.replica {
             Some(replica) => replica.run(command, door),
-            None => command.exec(),
+            None => {
+                self.write_marker(Marker::Prepared);
+                command.exec()
+            }
         };
         Err(ExecError::Program { program, error })
     }

@@ -59,6 +59,16 @@ pub enum ExitCause {
     },
 }
 
+/// Why a task never reached its program or its first step. Another host may do better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SetupFailure {
+    /// The host could not provide its data, folders, packages, image or executable.
+    Failed,
+    /// The worker did not try, because its disk is full or it lacks the working folder.
+    Declined,
+}
+
 impl ExitCause {
     /// Whether it can help to try again.
     pub fn is_retryable(&self) -> bool {

@@ -18,7 +18,7 @@ use crate::diagnosis::stacks::StackDump;
 use crate::ids::{Generation, Name, NodeId, Secret, TaskId};
 use crate::price::HostPrice;
 use crate::protocol::events::CheckpointFact;
-pub use crate::protocol::exit_cause::ExitCause;
+pub use crate::protocol::exit_cause::{ExitCause, SetupFailure};
 use crate::protocol::offload::{Offload, Outcome};
 use crate::protocol::tenant::Tenant;
 use crate::resources::{GrantedResources, HostResources};
@@ -221,6 +221,9 @@ pub enum TaskEvent {
     Started {
         /// Process id on the worker's host.
         pid: u32,
+        /// The event is repeated with this flag once a command's setup is over and the user's program runs.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_set_up: bool,
     },
     /// A report of the rank or replica.
     Report {
@@ -236,6 +239,9 @@ pub enum TaskEvent {
         /// Whether the worker still uploads a checkpoint that the process has left. [`TaskEvent::Saved`] follows.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         saving: bool,
+        /// Present if it ended during its setup. Never derived from the exit code of a user's program.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        setup: Option<SetupFailure>,
     },
     /// The upload that went on after the end of its process is over.
     Saved {
@@ -298,6 +304,9 @@ pub enum CoordinatorMessage {
         /// Absent: the leader is of an earlier release, and the worker derives them from the token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secrets: Option<Box<TaskSecrets>>,
+        /// Other workers could run it, so this one may answer with [`SetupFailure::Declined`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        may_decline: bool,
     },
     /// Pass an order to a running task.
     Deliver {
@@ -374,8 +383,10 @@ mod tests {
         let limit = ByteSize(512 << 20);
         let text = ExitCause::OutOfMemory { limit }.to_string();
         assert_eq!(text, "out of memory: it used more than 512 MiB");
-        let message =
-            WorkerMessage::Task { task, event: TaskEvent::Exited { cause, saving: false } };
+        let message = WorkerMessage::Task {
+            task,
+            event: TaskEvent::Exited { cause, saving: false, setup: None },
+        };
         let json = serde_json::to_string(&message).expect("serialises");
         assert_eq!(serde_json::from_str::<WorkerMessage>(&json).expect("parses"), message);
         let stopped = RankReport::Stopped { step: Step(7), why: StopCause::MaxTime };

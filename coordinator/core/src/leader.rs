@@ -15,10 +15,13 @@
 //! - reported metrics and heartbeats lead to no transaction;
 //! - a generation is placed only when no task of the former one can still run.
 
+mod adoption;
 mod archive;
 mod asks;
 mod backfill;
+mod claims;
 mod client;
+mod cordon;
 mod cycle;
 mod dedicated;
 mod deploy;
@@ -50,16 +53,19 @@ mod room;
 mod roster;
 mod rules;
 mod schedule;
+mod setup;
 mod shares;
 mod spares;
 mod starting;
 mod tracking;
 mod train;
+mod unconfirmed;
 mod usage;
 pub(crate) mod wait;
 mod watchdog;
 mod workers;
 
+pub use claims::name_to_claim;
 pub use workers::TaskPlace;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -139,6 +145,8 @@ pub struct Leader {
     has_old_terms: bool,
     /// Workloads that lacked a task when they were last looked at.
     lacking: BTreeSet<Name>,
+    /// Workloads whose replicas were ready under the former leader, until they are marked as unconfirmed.
+    inherited_replicas: Vec<Name>,
 }
 
 impl Leader {
@@ -152,6 +160,10 @@ impl Leader {
         let gangs = index.live().map(found).collect();
         let ended = names::ended(records, options.retention_ms.is_some());
         let starting = index.placed().map(|workload| workload.id.clone()).collect();
+        let serving = index.placed().filter(|workload| {
+            workload.phase() == Phase::Running && !workload.status.replicas.is_empty()
+        });
+        let inherited_replicas = serving.map(|workload| workload.id.clone()).collect();
         Self {
             grace: (now.plus(options.grace_ms), 0),
             options,
@@ -185,6 +197,7 @@ impl Leader {
             is_strict: team::is_strict(records),
             has_old_terms: false,
             lacking: BTreeSet::new(),
+            inherited_replicas,
         }
     }
 
@@ -353,8 +366,10 @@ impl Leader {
             self.due.extend(self.index.placed().map(|workload| workload.id.clone()));
             self.starting.clone_from(&self.due);
             debug_assert_eq!(self.usage, usage::Usage::new(self.index.placed()));
-            let overdue = self.index.queue().filter(|workload| workload.overdue(now).is_some());
-            self.due.extend(overdue.map(|workload| workload.id.clone()));
+            let to_review = self.index.queue().filter(|workload| {
+                workload.overdue(now).is_some() || !workload.status.setup.failed.is_empty()
+            });
+            self.due.extend(to_review.map(|workload| workload.id.clone()));
             (self.is_settled, self.queue_state.is_unfinished) = (false, true);
             self.expire(draft);
         }
@@ -363,6 +378,7 @@ impl Leader {
         }
         // Parents come first: an endpoint gives up a model before its replica is started again.
         if self.options.reconciles {
+            self.mark_unconfirmed(draft);
             self.reconcile_due(draft, records);
         }
         let mut looked_at = BTreeSet::new();

@@ -99,8 +99,8 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         };
         let ready = replicas
             .iter()
-            .flat_map(|it| it.status.replicas.keys())
-            .filter(|rank| serves(**rank))
+            .flat_map(|it| it.status.ready_replicas())
+            .filter(|rank| serves(*rank))
             .count();
         is_ready &= ready > 0;
         rows.push(html! {

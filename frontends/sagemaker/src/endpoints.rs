@@ -300,6 +300,10 @@ async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
     let mut variants = Vec::new();
     for variant in &status.variants {
         let ready = rollout::ready(api, variant).await?;
+        if ready == 0 && is_settled(&endpoint) && rollout::is_unconfirmed(api, variant).await? {
+            // SageMaker's SDK would take `SystemUpdating` for a failure.
+            reply.insert("EndpointStatus".into(), "Updating".into());
+        }
         let mut newest = status.newest_variants().iter();
         let desired = newest.find(|new| new.spec.name == variant.spec.name).unwrap_or(variant);
         let mut summary = json!({

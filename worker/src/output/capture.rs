@@ -20,6 +20,7 @@ use crate::output::last_error::LastError;
 use crate::output::lines::LineSplitter;
 use crate::output::metrics::{Patterns, Recorder};
 use crate::output::spool::{Spooler, gap};
+use crate::setup::Marker;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::run_folder::Notes;
 
@@ -32,6 +33,8 @@ const LINE_BYTES: usize = 96;
 
 /// How often the worker's own lines are added.
 const NOTES_INTERVAL: Duration = Duration::from_secs(1);
+/// If `cluster exec` cannot execute the program that it has prepared, it says so within this time.
+const EXEC_WAIT: Duration = Duration::from_secs(1);
 /// A user's program waits when this much of its output is not in the object store yet.
 const UNSTORED_BYTES_MAX: u64 = 2 << 20;
 
@@ -42,6 +45,8 @@ pub(crate) struct Capture {
     spooler: Spooler,
     next: u64,
     last_error: LastError,
+    /// When `cluster exec` had prepared the program, until the leader is told.
+    prepared_at: Option<Instant>,
     /// Lines that did not fit into the queue of the disk: the number of the last one, and how many.
     lost: Option<(u64, u64)>,
     /// Given for programs that wait until their output is in the object store.
@@ -73,6 +78,7 @@ impl Capture {
             spooler,
             next: 0,
             last_error: LastError::default(),
+            prepared_at: None,
             lost: None,
             archive,
             recorder,
@@ -117,6 +123,7 @@ impl Capture {
                 }
                 _ = noting.tick(), if self.patterns.is_some() || self.gpu_watch.is_some() || self.notes.is_some() => {
                     self.write_notes();
+                    self.confirm_setup(EXEC_WAIT);
                     if let Some(note) = self.gpu_watch.as_mut().and_then(GpuWatch::look) {
                         self.note(note);
                     }
@@ -126,6 +133,7 @@ impl Capture {
         }
         open.0 = open.0 && self.drain(LogStream::Stdout, &mut splitters.0, &stdout);
         open.1 = open.1 && self.drain(LogStream::Stderr, &mut splitters.1, &stderr);
+        self.confirm_setup(Duration::ZERO);
         if let Some(note) = self.gpu_watch.take().and_then(GpuWatch::at_end) {
             self.note(note);
         }
@@ -135,6 +143,13 @@ impl Capture {
             self.add(LogStream::Gap, text.into());
         }
         Ok(std::mem::take(&mut self.last_error))
+    }
+
+    /// Reports a successful setup if no failure has followed it within `wait`.
+    fn confirm_setup(&mut self, wait: Duration) {
+        if self.prepared_at.take_if(|time| time.elapsed() >= wait).is_some() {
+            self.ledger.setup_succeeded(&self.task);
+        }
     }
 
     /// Reads what is in a pipe without waiting. Returns whether a process still has it open.
@@ -192,7 +207,21 @@ impl Capture {
         let (time_ms, now) = (self.now_ms(), Instant::now());
         self.recorder.saw_output();
         let mut lines = Vec::new();
-        let mut line = |text: String| {
+        let mut line = |mut text: String| {
+            match Marker::split(&text) {
+                Some((Marker::Failed, _)) => {
+                    self.prepared_at = None;
+                    return self.ledger.setup_failed(&self.task);
+                }
+                Some((Marker::Prepared, unfinished_line)) => {
+                    self.prepared_at = Some(now);
+                    if unfinished_line.is_empty() {
+                        return;
+                    }
+                    text = unfinished_line.to_owned();
+                }
+                None => {}
+            }
             if let Some(patterns) = &mut self.patterns {
                 patterns.read(&self.recorder, &text);
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, RankOrder, TaskSecrets, WorkerMessage,
+    Assignment, CoordinatorMessage, ExitCause, RankOrder, SetupFailure, TaskSecrets, WorkerMessage,
 };
 use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::host::folder::Folder;
+use crate::setup::{Setup, reason_to_decline};
 use crate::tasks::program::Program;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::task::{Task, TaskHandle};
@@ -29,6 +30,7 @@ struct Start {
     resources: GrantedResources,
     tenant: Option<Box<Tenant>>,
     secrets: Box<TaskSecrets>,
+    may_decline: bool,
 }
 
 impl Start {
@@ -119,10 +121,17 @@ impl Agent {
     pub(crate) fn order(&mut self, message: CoordinatorMessage) {
         match message {
             CoordinatorMessage::Welcome { .. } => {}
-            CoordinatorMessage::Start { task, assignment, resources, tenant, secrets } => {
+            CoordinatorMessage::Start {
+                task,
+                assignment,
+                resources,
+                tenant,
+                secrets,
+                may_decline,
+            } => {
                 // The session adds them if the leader has not.
                 let secrets = secrets.unwrap_or_default();
-                self.start(Start { task, assignment, resources, tenant, secrets });
+                self.start(Start { task, assignment, resources, tenant, secrets, may_decline });
             }
             CoordinatorMessage::Deliver { task, order } => self.deliver(task, order),
             CoordinatorMessage::Kill { task, reason } => self.kill(task, &reason),
@@ -216,7 +225,10 @@ impl Agent {
                 still.push(start);
                 continue;
             }
-            let Start { task, assignment, resources, tenant, secrets } = start;
+            if !self.begin_setup(&start) {
+                continue;
+            }
+            let Start { task, assignment, resources, tenant, secrets, .. } = start;
             let record = self.folder.rank_record(&task);
             let program =
                 Program::of(&task, assignment, tenant.map(|it| *it), &secrets, &self.shared);
@@ -226,6 +238,25 @@ impl Agent {
             self.running.insert(task, handle);
         }
         self.waiting = still;
+    }
+
+    /// Returns false if this worker declines the task.
+    fn begin_setup(&self, start: &Start) -> bool {
+        let reason = reason_to_decline(&start.assignment, &self.shared.folders.root());
+        let mut setup = Setup::new(&start.assignment);
+        match reason {
+            Some(reason) if start.may_decline => {
+                setup.failure = Some(SetupFailure::Declined);
+                self.shared.ledger.begin_setup(&start.task, setup);
+                self.refuse(&start.task, reason);
+                false
+            }
+            reason => {
+                setup.is_forced = reason.is_some();
+                self.shared.ledger.begin_setup(&start.task, setup);
+                true
+            }
+        }
     }
 
     fn deliver(&mut self, task: TaskId, order: RankOrder) {

@@ -11,6 +11,8 @@
 //! leaving, or that it stays after all. It is sent once per session. Then come answers to
 //! questions. They are sent only once, because the caller does not wait long.
 
+mod setup;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
@@ -27,6 +29,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::host::leave::Leave;
+use crate::setup::Setup;
 
 /// Largest number of facts. A task has about five, and one per checkpoint. With a checkpoint per
 /// minute, this is enough for six weeks without a coordinator.
@@ -90,6 +93,7 @@ impl Gap {
 struct Task {
     view: TaskView,
     exited: bool,
+    setup: Option<Setup>,
 }
 
 #[derive(Default)]
@@ -353,7 +357,7 @@ impl Ledger {
             waits: false,
             resources: resources.clone(),
         };
-        inner.tasks.insert(task.clone(), Task { view, exited: false });
+        inner.tasks.insert(task.clone(), Task { view, exited: false, setup: None });
         true
     }
 
@@ -363,7 +367,10 @@ impl Ledger {
     }
 
     pub(crate) fn started(&self, task: &TaskId, pid: u32) {
-        self.lock().push_fact(task.clone(), TaskEvent::Started { pid });
+        if let Some(setup) = self.lock().setup(task) {
+            setup.pid = Some(pid);
+        }
+        self.lock().push_fact(task.clone(), TaskEvent::Started { pid, is_set_up: false });
         self.changed();
     }
 
@@ -371,6 +378,7 @@ impl Ledger {
     pub(crate) fn report(&self, task: &TaskId, line: RankLine) {
         let RankLine { generation, report } = line;
         let mut inner = self.lock();
+        inner.advance_setup(task, &report);
         // A process keeps its state even if it now belongs to another generation.
         if let Some(known) = inner.tasks.get_mut(task)
             && let RankReport::Running { .. } = &report
@@ -414,6 +422,7 @@ impl Ledger {
 
     /// Adds a report that is of use only now. It is sent once, and only if a leader is connected.
     pub(crate) fn report_once(&self, task: &TaskId, RankLine { generation, report }: RankLine) {
+        self.lock().advance_setup(task, &report);
         let is_attached = self.lock().attached;
         if is_attached {
             let event = TaskEvent::Report { generation, report };
@@ -448,7 +457,8 @@ impl Ledger {
         if let Some(known) = inner.tasks.get_mut(task) {
             known.exited = true;
         }
-        inner.push_fact(task.clone(), TaskEvent::Exited { cause, saving });
+        let setup = inner.setup(task).and_then(|setup| setup.classify(&cause));
+        inner.push_fact(task.clone(), TaskEvent::Exited { cause, saving, setup });
         drop(inner);
         self.changed();
     }

@@ -63,10 +63,7 @@ impl WorkerSession for Service {
     ) -> Result<Response<Self::AttachStream>, Status> {
         let token = request.metadata().get(TOKEN_KEY).cloned();
         let mut frames = request.into_inner();
-        let first = frames.message().await?.ok_or_else(|| Status::cancelled("no hello"))?;
-        assert_eq!(first.sequence, 1, "sequences begin at 1 in each session");
-        let WorkerMessage::Hello(hello) = parse(&first) else { panic!("expected a hello") };
-        if token.is_none_or(|t| t != TOKEN) || hello.token.reveal() != TOKEN {
+        if token.is_none_or(|t| t != TOKEN) {
             return Err(Status::unauthenticated("the cluster token is not ours"));
         }
         if let Some(leader) = self.leader {
@@ -76,8 +73,16 @@ impl WorkerSession for Service {
             return Err(status);
         }
         let (orders, outbound) = mpsc::channel(64);
-        let attachment = Attachment { hello: *hello, frames, orders, last: 1 };
-        self.attachments.send(attachment).await.map_err(|_| Status::unavailable("test over"))?;
+        let attachments = self.attachments.clone();
+        // The worker sends its hello only after the headers of the response.
+        tokio::spawn(async move {
+            let Ok(Some(first)) = frames.message().await else { return };
+            assert_eq!(first.sequence, 1, "sequences begin at 1 in each session");
+            let WorkerMessage::Hello(hello) = parse(&first) else { panic!("expected a hello") };
+            assert_eq!(hello.token.reveal(), TOKEN);
+            // Fails if the test is over.
+            let _ = attachments.send(Attachment { hello: *hello, frames, orders, last: 1 }).await;
+        });
         Ok(Response::new(ReceiverStream::new(outbound)))
     }
 }
@@ -180,6 +185,7 @@ impl Attachment {
             resources,
             tenant: None,
             secrets: None,
+            may_decline: false,
         })
         .await;
     }
@@ -247,7 +253,7 @@ impl Attachment {
     /// Expects the start of this task. Returns its process id.
     pub async fn started(&mut self, task: &TaskId) -> i32 {
         match self.fact().await {
-            (who, TaskEvent::Started { pid }) if who == *task => pid as i32,
+            (who, TaskEvent::Started { pid, .. }) if who == *task => pid as i32,
             other => panic!("expected {task} to start, found {other:?}"),
         }
     }

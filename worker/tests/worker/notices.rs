@@ -190,7 +190,7 @@ async fn a_rank_that_is_stopped_by_a_signal_is_killed_and_says_so() {
     }
     let mut pid = None;
     while pid.is_none() {
-        if let (who, TaskEvent::Started { pid: found }) = session.fact().await
+        if let (who, TaskEvent::Started { pid: found, .. }) = session.fact().await
             && who == stopped
         {
             pid = Some(found as i32);

@@ -135,7 +135,10 @@ async fn a_flood_of_output_is_bounded_and_stalls_nothing() {
         match session.message().await {
             WorkerMessage::Logs { lines: more, .. } => lines.extend(more),
             WorkerMessage::Task { event, .. } => {
-                assert_eq!(event, TaskEvent::Exited { cause: ExitCause::Completed, saving: false });
+                assert_eq!(
+                    event,
+                    TaskEvent::Exited { cause: ExitCause::Completed, saving: false, setup: None }
+                );
                 break;
             }
             other => panic!("unexpected {other:?}"),
@@ -284,7 +287,7 @@ async fn starts_are_bounded_idempotent_and_superseded_by_a_newer_generation() {
     ended.sort_by_key(|(task, _)| task.rank);
     for ((who, event), rank) in ended.into_iter().zip(&old) {
         let cause = ExitCause::Killed { reason: "superseded by g2".into() };
-        assert_eq!((&who, event), (rank, TaskEvent::Exited { cause, saving: false }));
+        assert_eq!((&who, event), (rank, TaskEvent::Exited { cause, saving: false, setup: None }));
     }
     session.started(&new).await;
     session.listening(&new).await;

@@ -1,5 +1,8 @@
 //! What a task needs of its host, beside a slot.
 
+use std::collections::BTreeSet;
+
+use api::ids::Name;
 use api::queue::Hosts;
 use api::units::ByteSize;
 
@@ -15,4 +18,6 @@ pub(super) struct Asks {
     pub(super) project: Option<String>,
     /// The least level of a worker that can read it.
     pub(super) level: u32,
+    /// The workers on which its setup has failed.
+    pub(super) excluded: BTreeSet<Name>,
 }

@@ -203,7 +203,11 @@ impl<'a> Cycle<'a> {
             let (total, on) = (leader.fit_in_all(asks), count(self.rooms.len(), "worker"));
             let kept =
                 if self.has_kept && available >= needs { ", but kept for others" } else { "" };
-            format!("{}, {available} of {total} free on {on}{kept}", leader.what_it_needs(workload))
+            let failed_setup = workload.describe_failed_setup();
+            format!(
+                "{}, {available} of {total} free on {on}{kept}{failed_setup}",
+                leader.what_it_needs(workload)
+            )
         };
         let waits = || match allowed < needs {
             true => Waits { cause: Cause::Quota, ..Waits::for_slots(over_quota(workload, quota)) },
@@ -235,6 +239,7 @@ impl<'a> Cycle<'a> {
         let is_head = is_first && allowed >= needs && self.heads.len() < HEADS_MAX;
         let holds_queue = !backfills
             && asks.hosts.is_any()
+            && asks.excluded.is_empty()
             && !leader.has_dedicated()
             && leader.workers.values().all(|it| it.is_lost || it.level >= asks.level);
         let waits = (is_head || allowed < needs).then(|| Waits { holds_queue, ..waits() });
@@ -332,9 +337,7 @@ impl Cycle<'_> {
         let leader = self.leader;
         let kept_back = leader.kept_back().map(|(worker, failed)| match failed {
             None => Waits::shortly(format!("waiting for the check of the host of `{worker}`")),
-            Some(why) => Waits::for_slots(format!(
-                "waiting for slots: `{worker}` failed its health check: {why}"
-            )),
+            Some(why) => Waits::for_slots(format!("waiting for slots: `{worker}` {why}")),
         });
         if self.rooms.is_empty() {
             let text = "no worker is attached".to_owned();
@@ -361,7 +364,8 @@ impl Cycle<'_> {
             ),
         };
         let (needed, closed) = (leader.what_it_needs(workload), leader.closed_to(workload));
-        let text = format!("{needed}, {why}{closed}; other workloads may run first");
+        let failed_setup = workload.describe_failed_setup();
+        let text = format!("{needed}, {why}{closed}{failed_setup}; other workloads may run first");
         // Right after an election the cluster only looks small.
         let holds_queue = !leader.is_past_grace(now);
         Some(Waits { holds_queue, ..kept_back.unwrap_or_else(|| Waits::for_slots(text)) })

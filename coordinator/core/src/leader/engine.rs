@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::{JobEvent, ModelFact};
 use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder};
-use api::records::{self, JobStatus, Phase, Placement, Processes};
+use api::records::{self, JobStatus, Phase, Placement, Processes, SetupAttempts};
 use api::resources::GrantedResources;
 use api::spec::Spec;
 
@@ -54,6 +54,10 @@ impl Leader {
         let status = &mut record.status;
         status.wait.take_if(|wait| wait.reason != status.reason);
         status.settle_rules(record.spec.rules(), self.now.0);
+        status.unconfirmed.retain(|rank| status.replicas.contains_key(rank));
+        if status.phase.is_terminal() {
+            status.setup = SetupAttempts::default();
+        }
         if !status.phase.is_active() {
             status.overtook.clear();
             status.preempted.take_if(|_| status.phase.is_terminal() || status.gang.is_empty());
@@ -142,6 +146,9 @@ impl Leader {
         if !draft.has_writes() {
             self.stop_at_limit(draft, workload);
         }
+        if !draft.has_writes() {
+            self.review_exclusions(draft, workload);
+        }
         self.charge_daily(draft, workload);
     }
 
@@ -220,6 +227,10 @@ impl Leader {
         resources: GrantedResources,
         assignment: Assignment,
     ) {
+        let may_decline = self
+            .index
+            .get(&task.workload)
+            .is_some_and(|workload| self.may_decline(workload, worker));
         let Some(worker) = self.workers.get_mut(worker) else { return };
         let Some(session) = worker.session else { return };
         let state = Task::new(Stage::Ordered, assignment.generation(), resources.clone());
@@ -227,7 +238,14 @@ impl Leader {
         let assignment = Box::new(assignment);
         draft.send(
             session,
-            CoordinatorMessage::Start { task, assignment, resources, tenant: None, secrets: None },
+            CoordinatorMessage::Start {
+                task,
+                assignment,
+                resources,
+                tenant: None,
+                secrets: None,
+                may_decline,
+            },
         );
     }
 

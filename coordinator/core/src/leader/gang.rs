@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
-use api::protocol::session::{ExitCause, StopCause};
+use api::protocol::session::{ExitCause, SetupFailure, StopCause};
 use api::records::{Failure, Placement};
 
 use super::excluded::Excluded;
@@ -140,6 +140,8 @@ pub(super) struct Gang {
     pub(super) ready_since: BTreeMap<Rank, Millis>,
     /// A replica was retired since the last one was added, as far as this leader knows.
     pub(super) has_retired: bool,
+    /// Ranks that have ended during their setup.
+    pub(super) failed_setups: BTreeMap<Rank, SetupFailure>,
     /// Ranks whose order to start was lost with a session.
     pub(super) lost_starts: BTreeSet<Rank>,
     /// Ranks on workers that are leaving. However these ranks end, it is not a failure.
@@ -301,6 +303,7 @@ impl Gang {
     pub(super) fn remove(&mut self, ranks: &BTreeSet<Rank>) {
         self.ends.retain(|end| !ranks.contains(&end.rank));
         self.leaving.retain(|rank, _| !ranks.contains(rank));
+        self.failed_setups.retain(|rank, _| !ranks.contains(rank));
         self.lost_starts.retain(|rank| !ranks.contains(rank));
     }
 

@@ -4,6 +4,8 @@
 //! worker was lost and comes back, when ranks died on it repeatedly in a way that programs do not cause
 //! themselves, or when the worker says that its last check has not passed. Running tasks go on. Nothing of it
 //! is recorded: the worker remembers a failed check and tells the next leader.
+//!
+//! A host also gets no new tasks while it is cordoned (`cordon.rs`), and is checked when its cordon runs out.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +14,7 @@ use api::protocol::session::{CoordinatorMessage, ExitCause};
 use api::records::{Moment, WorkerState};
 
 use super::Leader;
+use super::cordon::Cordon;
 use super::workers::{WORKERS_MAX, Worker};
 use crate::decision::Millis;
 use crate::draft::Draft;
@@ -46,6 +49,7 @@ pub(super) struct Health {
     passed: Option<(u32, Millis)>,
     /// The check that it has to pass.
     check: Option<Check>,
+    pub(super) cordon: Cordon,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -67,11 +71,15 @@ struct Check {
 impl Health {
     /// Whether the host gets new tasks.
     pub(super) fn is_fit(&self) -> bool {
-        self.check.is_none()
+        self.check.is_none() && self.cordon.reason().is_none()
     }
 
-    /// Whether the last check failed.
+    /// Whether the host is cordoned, or its last check failed.
     pub(super) fn has_failed(&self) -> bool {
+        self.has_failed_check() || self.cordon.reason().is_some()
+    }
+
+    pub(super) fn has_failed_check(&self) -> bool {
         self.check.as_ref().is_some_and(|check| check.failed.is_some())
     }
 
@@ -110,11 +118,15 @@ impl Health {
     /// The host has passed its check.
     fn pass(&mut self, now: Millis) {
         let times = self.passed.map_or(0, |(times, _)| times).saturating_add(1);
-        *self = Self { passed: Some((times, now)), ..Self::default() };
+        let cordon = std::mem::take(&mut self.cordon);
+        *self = Self { passed: Some((times, now)), cordon, ..Self::default() };
     }
 
     /// The state and its reason for `cluster workers`; none for a host that gets tasks.
     pub(super) fn state(&self) -> Option<(WorkerState, String)> {
+        if let Some(reason) = self.cordon.reason().filter(|_| !self.has_failed_check()) {
+            return Some((WorkerState::Unhealthy, reason.to_owned()));
+        }
         let check = self.check.as_ref()?;
         Some(match &check.failed {
             Some(failed) => {
@@ -200,6 +212,12 @@ impl Leader {
     /// Begins the checks that are due, and gives up those that take too long.
     pub(super) fn check_hosts(&mut self, draft: &mut Draft) {
         let now = self.now;
+        for Worker { health, .. } in self.workers.values_mut() {
+            if health.cordon.probe_if_due(now) {
+                health.suspect("its cordon has run out", std::iter::empty(), now);
+            }
+        }
+
         let unfit = self.workers.iter().filter(|(_, worker)| !worker.health.is_fit());
         for name in unfit.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             let Some(worker) = self.workers.get_mut(&name) else { continue };
@@ -297,14 +315,17 @@ impl Leader {
         }
     }
 
-    /// Why the slots of an attached worker are not used: its host is being checked, or has failed its check
-    /// for this reason.
-    pub(super) fn kept_back(&self) -> Option<(&Name, Option<&str>)> {
+    /// Why the slots of an attached worker are not used: its host is being checked, or is unhealthy. The text
+    /// about the latter follows the worker's name.
+    pub(super) fn kept_back(&self) -> Option<(&Name, Option<String>)> {
         let is_here = |worker: &Worker| worker.session.is_some() && !worker.is_leaving;
-        let unfit = self.workers.iter().filter(|(_, worker)| is_here(worker));
-        let checks = unfit.filter_map(|(name, worker)| Some((name, worker.health.check.as_ref()?)));
-        let (worker, check) = checks.min_by_key(|(_, check)| check.failed.is_some())?;
-        Some((worker, check.failed.as_deref()))
+        let unfit =
+            self.workers.iter().filter(|(_, worker)| is_here(worker) && !worker.health.is_fit());
+        let (name, Worker { health, .. }) =
+            unfit.min_by_key(|(_, worker)| worker.health.has_failed())?;
+        let failed = health.check.as_ref().and_then(|check| check.failed.as_ref());
+        let failed = failed.map(|why| format!("failed its health check: {why}"));
+        Some((name, failed.or_else(|| health.cordon.reason().map(|reason| format!("is {reason}")))))
     }
 }
 

@@ -95,7 +95,8 @@ impl Workload {
                 Spec::Command(spec) => spec.app,
             };
         let project = Some(self.project().to_owned());
-        Asks { cpus, memory, gpus, hosts, is_small, project, level: self.level() }
+        let excluded = self.status.setup.excluded_workers();
+        Asks { cpus, memory, gpus, hosts, is_small, project, level: self.level(), excluded }
     }
 
     /// Workers of a lower level cannot read its tasks.

@@ -156,8 +156,10 @@ impl Leader {
             let is_lower = job.priority() <= claim.workload.priority();
             let is_it = |holder: &Holder<'_>| holder.is_guaranteed && holder.workload.id == job.id;
             let borrows = || !holders().iter().any(is_it);
-            let mut workers = job.gang().iter().filter_map(|it| self.workers.get(&it.worker));
-            let is_any = hosts.is_any() && !self.is_strict;
+            let excluded = &claim.workload.asks().excluded;
+            let places = job.gang().iter().filter(|place| !excluded.contains(&place.worker));
+            let mut workers = places.filter_map(|it| self.workers.get(&it.worker));
+            let is_any = hosts.is_any() && !self.is_strict && excluded.is_empty();
             (is_any
                 || workers.any(|it| hosts.allows(&it.resources) && self.serves(it, claim.workload)))
                 && match job.project() == project {

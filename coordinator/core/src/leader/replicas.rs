@@ -10,7 +10,7 @@ use api::ids::{Name, Rank};
 use api::protocol::events::ModelFact;
 use api::protocol::session::RankOrder;
 use api::queue::Cause;
-use api::records::{Failure, Phase, Placement, ReplicasSpec, StartedAs, Wait};
+use api::records::{Failure, Phase, Placement, ReplicasSpec, SetupAttempts, StartedAs, Wait};
 use api::spec::Spec;
 use api::spec::command::PING_VARIABLE;
 
@@ -23,6 +23,7 @@ use super::presence::ended_unseen;
 use super::regroup::lowest_free;
 use super::room::{self, Rooms};
 use super::shares::over_quota;
+use super::unconfirmed::describe_unconfirmed;
 use super::workers::Worker;
 use crate::draft::Draft;
 use crate::transaction::RecordKey;
@@ -81,6 +82,9 @@ impl Leader {
         let mut record = self.accounted(live);
         let status = &mut record.status;
         let is_same = matches!(&live.spec, Spec::Replicas(former) if former.model == spec.model);
+        if !is_same {
+            status.setup = SetupAttempts::default();
+        }
         let serves =
             |place: &Placement| spec.is_for(place) && status.replicas.contains_key(&place.rank);
         if !is_same && status.failures > 0 && status.gang.iter().any(serves) {
@@ -91,7 +95,8 @@ impl Leader {
             if !is_same {
                 status.reason = format!("changing to model `{}`", spec.model);
             } else if status.phase == Phase::Running {
-                status.reason = describe(&status.replicas, &spec);
+                status.reason = describe_unconfirmed(live, &status.unconfirmed)
+                    .unwrap_or_else(|| describe(&status.replicas, &spec));
             }
         }
         if let Some((former, model)) = status.model.as_ref().zip(model.as_mut()).filter(|_| is_same)
@@ -157,14 +162,18 @@ impl Leader {
                 gang.ready_since.entry(*rank).or_insert(now);
             }
         }
-        if ready != endpoint.status.replicas {
+        let mut unconfirmed = self.unconfirmed_replicas(endpoint);
+        unconfirmed.retain(|rank| ready.contains_key(rank));
+        if ready != endpoint.status.replicas || unconfirmed != endpoint.status.unconfirmed {
             return self.change(draft, endpoint, |status| {
                 if !ready.is_empty() {
                     status.phase = Phase::Running;
                     status.started_ms.get_or_insert(now.0);
                     status.running_since_ms.get_or_insert(now.0);
                 }
-                status.reason = describe(&ready, spec);
+                status.reason = describe_unconfirmed(endpoint, &unconfirmed)
+                    .unwrap_or_else(|| describe(&ready, spec));
+                status.unconfirmed = unconfirmed;
                 status.replicas = ready;
             });
         }
@@ -185,14 +194,18 @@ impl Leader {
         ended: &[End],
     ) {
         let now = self.now;
+        let relocation = self.relocation(endpoint);
+        let has_failed_setup = self.has_failed_setup(endpoint);
         let Some(gang) = self.gangs.get_mut(&endpoint.id) else { return };
-        let failed = ended.iter().find(|end| !gang.is_leaving(end.rank)).map(|end| Failure {
-            generation: endpoint.generation(),
-            rank: Some(end.rank),
-            worker: end.worker.clone(),
-            cause: end.cause(),
-            time_ms: end.at.0,
-        });
+        let moves = |end: &End| relocation.is_some() && gang.failed_setups.contains_key(&end.rank);
+        let failed =
+            ended.iter().find(|end| !gang.is_leaving(end.rank) && !moves(end)).map(|end| Failure {
+                generation: endpoint.generation(),
+                rank: Some(end.rank),
+                worker: end.worker.clone(),
+                cause: end.cause(),
+                time_ms: end.at.0,
+            });
         let served = failed.as_ref().and_then(|failure| gang.ready_since.get(&failure.rank?));
         let was_steady = served.is_some_and(|since| now.since(*since) >= STEADY_MS);
         let gone: BTreeSet<Rank> = ended.iter().map(|end| end.rank).collect();
@@ -216,10 +229,18 @@ impl Leader {
             (true, _) => (endpoint.phase(), what),
         };
         self.change(draft, endpoint, |status| {
+            status.reason = reason;
+            if let Some(relocation) = &relocation {
+                relocation.record(status);
+                if failed.is_none() {
+                    status.reason.clone_from(&relocation.reason);
+                }
+            } else if has_failed_setup {
+                status.setup = SetupAttempts::default();
+            }
             status.gang.retain(|place| !gone.contains(&place.rank));
             status.replicas = left;
             status.phase = phase;
-            status.reason = reason;
             if failed.is_some() {
                 status.failures = if was_steady { 1 } else { status.failures.saturating_add(1) };
                 status.first_cause = failed;
@@ -285,6 +306,8 @@ impl Leader {
                     None => {}
                 }
             }
+            // The surplus may consist of dead replicas.
+            Next::Retire(rank) if is_needed_until_confirmed(endpoint, spec, rank) => {}
             Next::Retire(rank) => self.retire_replica(draft, endpoint, rank),
             Next::Nothing | Next::Start => {}
         }
@@ -309,7 +332,9 @@ impl Leader {
         };
         let rooms = self.rooms();
         let suits = |old: &Placement| {
-            gpus_on(&old.worker, &rooms, endpoint, spec).len() >= spec.gpus.unwrap_or(0) as usize
+            !endpoint.asks().excluded.contains(&old.worker)
+                && gpus_on(&old.worker, &rooms, endpoint, spec).len()
+                    >= spec.gpus.unwrap_or(0) as usize
                 && worker(old).is_none_or(|worker| {
                     spec.serving.hosts.allows(&worker.resources) && self.serves(worker, endpoint)
                 })
@@ -399,6 +424,14 @@ impl Leader {
             }
         }
     }
+}
+
+/// Whether too few replicas would be left without this one, should the unconfirmed ones be dead.
+fn is_needed_until_confirmed(endpoint: &Workload, spec: &ReplicasSpec, rank: Rank) -> bool {
+    let status = &endpoint.status;
+    !status.unconfirmed.is_empty()
+        && status.replicas.contains_key(&rank)
+        && status.ready_replicas().count() <= spec.replicas() as usize
 }
 
 /// The GPUs that a new replica gets on a worker: free ones, and then those of replicas with the former model. Otherwise a

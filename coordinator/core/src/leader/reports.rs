@@ -85,11 +85,14 @@ impl Leader {
     ) -> bool {
         let now = self.now;
         let (generation, report) = match event {
-            TaskEvent::Exited { cause, saving } => {
+            TaskEvent::Exited { cause, saving, setup } => {
                 let state = self.workers.get_mut(worker).and_then(|host| {
                     host.saving.extend(saving.then(|| (task.clone(), now)));
                     host.tasks.remove(task)
                 });
+                if let Some(kind) = setup {
+                    self.setup_failed(draft, worker, task, kind, &cause);
+                }
                 self.ended(draft, worker, task, state, cause);
                 return true;
             }
@@ -102,7 +105,10 @@ impl Leader {
                 }
                 return true;
             }
-            TaskEvent::Started { .. } => {
+            TaskEvent::Started { is_set_up, .. } => {
+                if is_set_up {
+                    self.setup_succeeded(draft, worker, task);
+                }
                 self.reached(worker, task, Stage::Started);
                 // A command runs from now on, and may end before the next tick.
                 let workload = self.index.get(&task.workload);
@@ -258,6 +264,10 @@ impl Leader {
         let job = workload.as_ref().and_then(Workload::job);
         match report {
             RankReport::Listening { address, fingerprint } => {
+                // For a command, only its worker knows whether the host had all that was asked for.
+                if workload.as_ref().is_some_and(|it| !matches!(it.spec, Spec::Command(_))) {
+                    self.setup_succeeded(draft, worker, task);
+                }
                 if let Some(command) =
                     workload.as_ref().filter(|_| fingerprint == PROGRAM_FINGERPRINT)
                 {
@@ -362,6 +372,7 @@ impl Leader {
                 }
             }
             RankReport::Answered(progress) => {
+                self.setup_succeeded(draft, worker, task);
                 let Some(command) = &workload else { return };
                 let (mut all, at) = (command.status.progress.clone(), rank.0 as usize);
                 all.resize(all.len().max(at + 1), Default::default());

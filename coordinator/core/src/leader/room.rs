@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::ids::{Name, Rank, TaskId};
-use api::protocol::tenant::Isolation;
+use api::protocol::tenant::{Isolation, WORKER_LABEL};
 use api::queue::Hosts;
 use api::records::Placement;
 use api::resources::{GrantedResources, HostResources, InstanceSize};
@@ -77,6 +77,12 @@ impl Room {
         let restricted = self.restriction.as_ref().zip(asked.project.as_ref());
         let is_closed = restricted.is_some_and(|(it, project)| !it.serves(project));
         if fits == 0 || is_closed || asked.level > self.level || !asked.hosts.allows(&self.host) {
+            return 0;
+        }
+        let is_this_worker = |name: &Name| {
+            self.host.labels.get(WORKER_LABEL).is_some_and(|own| own == name.as_str())
+        };
+        if asked.excluded.iter().any(is_this_worker) {
             return 0;
         }
         if let Some(cpus) = asked.cpus {
@@ -217,7 +223,7 @@ pub(super) fn assign(rooms: &mut Rooms, gang: &mut [Placement], asked: &Asks) {
 
 impl Leader {
     /// What a worker has without any task.
-    fn room_of(&self, worker: &Worker) -> Room {
+    pub(super) fn room_of(&self, worker: &Worker) -> Room {
         let restriction = self.restriction(worker).cloned().map(Arc::new);
         Room { restriction, level: worker.level, ..Room::of(worker.slots, &worker.resources) }
     }
@@ -307,6 +313,14 @@ impl Leader {
 
     /// What is free beside the endpoints, which do not end by themselves, and the apps in endpoint slots.
     pub(super) fn rooms_beside_endpoints(&self) -> impl Iterator<Item = Room> {
+        self.rooms_beside_endpoints_of(self.expected())
+    }
+
+    /// The same on the given workers.
+    pub(super) fn rooms_beside_endpoints_of<'a>(
+        &'a self,
+        workers: impl Iterator<Item = &'a Worker>,
+    ) -> impl Iterator<Item = Room> {
         let has_slots = self.all_have_endpoint_slots();
         let stays = move |task: &TaskId| {
             self.index.is_endpoint(&task.workload)
@@ -319,7 +333,7 @@ impl Leader {
             }
             room
         };
-        self.expected().map(room)
+        workers.map(room)
     }
 
     /// Workers that are disconnected or being checked count: they are expected back soon.

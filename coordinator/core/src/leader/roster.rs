@@ -1,6 +1,7 @@
 //! The roster: one record for each worker, so that a lost worker stays known, also if the leader was lost with it.
 //!
-//! A record is written when its worker attaches, is lost or leaves, never for a heartbeat. No decision reads it.
+//! A record is written when its worker attaches, is lost or leaves, never for a heartbeat. Decisions only
+//! ask it whether more workers are expected.
 
 use std::collections::BTreeMap;
 
@@ -130,6 +131,14 @@ impl Leader {
             }
         }
         all.into_values().collect()
+    }
+
+    /// Whether a worker of the former leader may still connect.
+    pub(super) fn awaits_workers(&self) -> bool {
+        let is_awaited = |view: &WorkerView| {
+            view.state == WorkerState::Attached && !self.workers.contains_key(&view.name)
+        };
+        !self.is_past_grace(self.now) && self.roster.values().any(is_awaited)
     }
 
     /// A user takes a worker that is gone off the roster.

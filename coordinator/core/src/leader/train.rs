@@ -8,7 +8,7 @@
 use api::ids::{Name, Rank, Secret};
 use api::job::JobSpec;
 use api::protocol::session::{ExitCause, StopCause, TrainAssignment};
-use api::records::{Failure, JobStatus, Phase, Placement};
+use api::records::{Failure, JobStatus, Phase, Placement, SetupAttempts};
 use api::spec::limit::Limit;
 use api::units::Span;
 
@@ -279,7 +279,7 @@ impl Leader {
                 return;
             }
         }
-        if self.fail_program(draft, job, &failure) {
+        if self.relocate_job(draft, job) || self.fail_program(draft, job, &failure) {
             return;
         }
         if let ExitCause::Code { .. } | ExitCause::NotStarted { .. } = failure.cause
@@ -326,7 +326,7 @@ impl Leader {
         if ends && self.is_saving(&job.id) {
             return draft.waits(&job.id, &format!("{what}; waiting for {SAVING}"));
         }
-        let (phase, reason) = if let Some(reason) = &job.status.fails_with {
+        let (phase, mut reason) = if let Some(reason) = &job.status.fails_with {
             (Phase::Failed, format!("{reason}; its state could not be saved: {what}"))
         } else if !is_retryable {
             (Phase::Failed, format!("{what}: trying again would end the same way"))
@@ -336,6 +336,10 @@ impl Leader {
             (Phase::Queued, format!("{what}; training restarts {}", begins_at(&job.status)))
         };
         let generation = failure.generation;
+        let has_failed_setup = self.has_failed_setup(&job);
+        if has_failed_setup {
+            reason += &job.describe_other_cause(&failure.cause);
+        }
         self.change(draft, &job, |status| {
             leave_gang(status, phase, reason.clone(), now);
             status.add_failure(&failure);
@@ -343,9 +347,30 @@ impl Leader {
                 status.first_cause = Some(failure);
             }
             status.failures = failures;
+            if has_failed_setup {
+                status.setup = SetupAttempts::default();
+            }
         });
         draft.note(&job.id, generation, None, reason);
         self.forget_secret(draft, &job);
+    }
+
+    /// Continues on other workers if a rank's setup has failed. Returns false if the failure counts.
+    fn relocate_job(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+        if job.status.stop_asked {
+            return false;
+        }
+        let Some(relocation) = self.relocation(&job) else { return false };
+
+        // Ranks that hold the state keep it, and their next group must already avoid the worker.
+        let mut record = job.to_record();
+        relocation.record(&mut record.status);
+        let moved = Workload::from(record);
+        let why = Why::Broken(relocation.reason.clone());
+        if !moved.job().is_some_and(|moved| self.regroup_job(draft, moved, why)) {
+            self.requeue_elsewhere(draft, &job, &relocation);
+        }
+        true
     }
 
     /// The number of failures including this one. All losses of one incident count once: those of ranks that

@@ -16,6 +16,7 @@ use api::resources::{GrantedResources, HostResources};
 use api::units::Span;
 
 use super::Leader;
+use super::cordon::SetupKey;
 use super::gang::FailureReport;
 use super::health::Health;
 use super::index::Workload;
@@ -71,6 +72,8 @@ pub(super) struct Task {
     pub(super) kill_sent: bool,
     /// What it may use of its host.
     pub(super) granted: GrantedResources,
+    /// What its host has provided, once this leader has seen its setup succeed.
+    pub(super) set_up: Option<SetupKey>,
 }
 
 impl Task {
@@ -214,6 +217,8 @@ impl Leader {
                 (is_leaving, leave) = (former.is_leaving, former.leave);
                 known = former.tasks;
             } else {
+                // An operator often restarts the worker after a repair.
+                health.cordon.expire(now);
                 let reason = format!("`{name}` was restarted");
                 self.lost(draft, &name, former.tasks, &reason);
             }
@@ -588,7 +593,10 @@ impl Leader {
         unstarted: u32,
         now: Millis,
     ) -> WorkerView {
-        let (state, reason) = worker.state();
+        let (state, mut reason) = worker.state();
+        if reason.is_empty() {
+            reason = worker.health.cordon.probation().unwrap_or_default();
+        }
         let in_slots =
             worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
         let mut resources = HostResources::clone(&worker.resources);

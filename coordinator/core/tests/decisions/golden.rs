@@ -35,7 +35,8 @@
 //! [of=g1] with any report: the generation it was made in; else the newest its process is part of
 //! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]
 //! failed TASK [blames=r1] [fatal] MESSAGE …
-//! exit TASK completed|killed|signal=9|code=1|not-started [fatal] [saving=yes] [MESSAGE …]
+//! exit TASK completed|killed|signal=9|code=1|not-started [fatal] [saving=yes] [setup=failed|declined] [MESSAGE …]
+//! set-up TASK     the program of a command runs
 //! saved TASK [100]    progressed TASK    released TASK 100     of a command
 //! adopted NAME g1 [200 300 …]    diagnosed NAME g1 [suspect=r1] TEXT …
 //! tick [+MILLISECONDS] | wait +MILLISECONDS (with heartbeats and ticks) | new-leader | workers | record NAME | goodput NAME | timeline NAME
@@ -63,8 +64,8 @@ use api::price::{HostPrice, Market};
 use api::protocol::command::{Apply, Command};
 use api::protocol::events::{JobEvent, ModelFact, Slowest, StepMetrics, StepTime};
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, StopCause,
-    TaskEvent, TaskView, WorkerHello, WorkerMessage,
+    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, SetupFailure,
+    StopCause, TaskEvent, TaskView, WorkerHello, WorkerMessage,
 };
 use api::records::{
     CheckpointRecord, KIND_CHECKPOINT, KIND_JOB, KIND_REPLICAS, Placement, ReplicasRecord,
@@ -749,6 +750,7 @@ impl Stage {
                 })
             }
             "busy" => RankReport::Busy { what: "validation".into() },
+            "waits-for-store" => RankReport::waiting_for_store(),
             "paused" => RankReport::Paused { step: step() },
             "ready" => RankReport::Ready {
                 fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&usual)).to_owned(),
@@ -807,10 +809,19 @@ impl Stage {
                     TaskEvent::Exited {
                         cause: cause(words),
                         saving: words.pairs.contains_key("saving"),
+                        setup: words.pairs.get("setup").map(|kind| match *kind {
+                            "declined" => SetupFailure::Declined,
+                            _ => SetupFailure::Failed,
+                        }),
                     },
                 );
             }
-            "started" => return self.say(words, task, TaskEvent::Started { pid: 1 }),
+            "set-up" => {
+                return self.say(words, task, TaskEvent::Started { pid: 1, is_set_up: true });
+            }
+            "started" => {
+                return self.say(words, task, TaskEvent::Started { pid: 1, is_set_up: false });
+            }
             other => panic!("`{other}` is not a command"),
         };
         self.say(words, task, TaskEvent::Report { generation, report })

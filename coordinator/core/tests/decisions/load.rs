@@ -114,7 +114,7 @@ fn measure(projects: usize) {
         let (session, task) = cluster.running.remove(0);
         let model = api::protocol::events::ModelFact { step: Step(1_000), ..Default::default() };
         cluster.feed(say(session, &task, RankReport::Finished(model)));
-        let event = TaskEvent::Exited { cause: ExitCause::Completed, saving: false };
+        let event = TaskEvent::Exited { cause: ExitCause::Completed, saving: false, setup: None };
         cluster
             .feed(Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } });
     }
@@ -130,7 +130,7 @@ fn measure(projects: usize) {
         cluster.feed(Input::from(Command::Stop { kind: KIND_JOB.into(), name }));
     }
     while let Some((session, task)) = cluster.running.pop() {
-        let event = TaskEvent::Exited { cause: ExitCause::Completed, saving: false };
+        let event = TaskEvent::Exited { cause: ExitCause::Completed, saving: false, setup: None };
         cluster
             .feed(Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } });
     }

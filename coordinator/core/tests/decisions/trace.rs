@@ -239,8 +239,10 @@ impl Cluster {
         let (session, task, gpus) = self.jobs[number].tasks.remove(at);
         gpus.into_iter().for_each(|gpu| assert!(self.taken.remove(&(session, gpu))));
         self.waiting += usize::from(self.jobs[number].tasks.is_empty());
-        let message =
-            WorkerMessage::Task { task, event: TaskEvent::Exited { cause, saving: false } };
+        let message = WorkerMessage::Task {
+            task,
+            event: TaskEvent::Exited { cause, saving: false, setup: None },
+        };
         Input::WorkerMessage { session, message }
     }
 
@@ -249,7 +251,7 @@ impl Cluster {
         for (session, task, _) in self.jobs[number].tasks.clone().into_iter().take(tasks) {
             let event = match report.clone() {
                 Some(report) => TaskEvent::Report { generation: task.generation, report },
-                None => TaskEvent::Started { pid: 1 },
+                None => TaskEvent::Started { pid: 1, is_set_up: false },
             };
             self.feed(Input::WorkerMessage {
                 session,

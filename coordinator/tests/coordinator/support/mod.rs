@@ -288,7 +288,7 @@ impl FakeWorker {
     }
 
     pub async fn exited(&mut self, task: &TaskId, cause: ExitCause) -> u64 {
-        let event = TaskEvent::Exited { cause, saving: false };
+        let event = TaskEvent::Exited { cause, saving: false, setup: None };
         self.say(WorkerMessage::Task { task: task.clone(), event }).await
     }
 
@@ -376,7 +376,7 @@ impl FakeWorker {
         assert_eq!(secrets.len(), 1, "the ranks of a gang got different secrets");
         let tasks: Vec<TaskId> = tasks.into_values().collect();
         for task in &tasks {
-            let event = TaskEvent::Started { pid: 1_000 + task.rank.0 };
+            let event = TaskEvent::Started { pid: 1_000 + task.rank.0, is_set_up: false };
             self.say(WorkerMessage::Task { task: task.clone(), event }).await;
             let fingerprint = "cpu/test".to_owned();
             let address = rank_address(task.rank);

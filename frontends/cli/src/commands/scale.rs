@@ -294,7 +294,7 @@ async fn show(
             "endpoint": endpoint.id,
             "variant": spec.name,
             "replicas": spec.replicas,
-            "ready": status.replicas.len(),
+            "ready": status.ready_replicas().count(),
             "min": limits.map(|(min, _)| min),
             "max": limits.map(|(_, max)| max),
             "serverless": spec.serving.serverless,
@@ -305,7 +305,8 @@ async fn show(
         }));
         return Ok(());
     }
-    let now = format!("{} of {} replicas are ready", status.replicas.len(), spec.replicas);
+    let now =
+        format!("{} of {} replicas are ready", status.ready_replicas().count(), spec.replicas);
     let mut facts = vec![("Variant", spec.name.clone()), ("Now", now)];
     facts.extend(variant.scaling_facts(&endpoint.spec));
     facts.extend(spec.serving.serverless.as_ref().map(|_| ("Cost", usage.to_string())));

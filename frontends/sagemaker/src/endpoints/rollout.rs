@@ -89,10 +89,18 @@ pub(crate) fn strategy(request: &Value) -> Result<Option<Strategy>> {
     }))
 }
 
+/// Whether a variant has replicas on record, but a new leader has not heard of any of them yet.
+pub(crate) async fn is_unconfirmed(api: &Api, variant: &Variant) -> Result<bool> {
+    let found = api.client.workload(KIND_REPLICAS, variant.workload.as_str()).await.optional()?;
+    Ok(found.is_some_and(|it| {
+        !it.status.unconfirmed.is_empty() && it.status.ready_replicas().count() == 0
+    }))
+}
+
 /// The replicas of a variant that accept requests.
 pub(crate) async fn ready(api: &Api, variant: &Variant) -> Result<usize> {
     let found = api.client.workload(KIND_REPLICAS, variant.workload.as_str()).await.optional()?;
-    Ok(found.map_or(0, |it| it.status.replicas.len()))
+    Ok(found.map_or(0, |it| it.status.ready_replicas().count()))
 }
 
 /// `moved`: the part of its weight that counts already.

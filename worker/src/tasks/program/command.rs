@@ -111,6 +111,7 @@ pub(super) fn program(
         environment.insert("COHORT_DIR".into(), own_folder.to_string_lossy().into_owned());
     }
     environment.extend(spec.environment.clone());
+    environment.extend(shared.fences.settings.media_hosts_variable());
     if let Some(Offer { path, host, .. }) = &offer {
         environment.insert(RANK_SOCKET_VARIABLE.into(), path.to_string_lossy().into_owned());
         environment.insert(RANK_HOST_VARIABLE.into(), host.to_string());
@@ -233,8 +234,10 @@ pub(super) fn program(
         replica: None,
         former_packages,
         prepared,
+        setup_token: crate::setup::token().map(str::to_owned),
         site: Some(folders.changes(task).join("site")),
         needs_site: false,
+        cache_size: shared.fences.settings.cache_size,
         package: (!only_cleans).then(|| site.cache("modules")),
         confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),

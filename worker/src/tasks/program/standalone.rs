@@ -94,6 +94,7 @@ impl Standalone {
             let folder = exec["model"]["key"].as_str().and_then(|key| folders.get(key));
             exec["fetched"] = json!({ "channels": {}, "model": folder });
             exec["is_standalone"] = true.into();
+            exec["setup_token"] = json!(null);
             if !has_gpu {
                 exec["environment"]["CUDA_VISIBLE_DEVICES"] = "".into();
             }

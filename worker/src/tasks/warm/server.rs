@@ -148,6 +148,7 @@ impl Recipe {
             site,
             needs_site: true,
             prepared: None,
+            setup_token: None,
             client: None,
             kept: None,
             stored: None,

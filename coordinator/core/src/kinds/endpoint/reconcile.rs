@@ -237,7 +237,7 @@ impl<'a> Step<'a> {
         let (placed, wanted) = (status.gang.len(), spec.replicas() as usize);
         let is_ready = (if needs_all { wanted } else { 1 }..=wanted).contains(&placed)
             && status.gang.iter().all(|place| spec.is_for(place))
-            && status.replicas.len() == placed;
+            && status.ready_replicas().count() == placed;
         Ok((!is_ready).then(|| status.reason.clone()))
     }
 

@@ -121,7 +121,13 @@ impl Step<'_> {
                 false => why,
             }
         })?;
-        if is_baked && rollout.step < rollout.steps {
+        // The next step may retire old replicas, so the new ones must still be there.
+        let is_serving = |variant: &Variant| {
+            self.child(&variant.workload).is_some_and(|child| {
+                child.status.ready_replicas().count() >= variant.count() as usize
+            })
+        };
+        if is_baked && rollout.step < rollout.steps && change.variants.iter().all(is_serving) {
             (rollout.step, rollout.since_ms, rollout.baked_ms) = (rollout.step + 1, now.0, None);
         }
         let (strategy, replicas) = (&rollout.strategy, most_replicas(&change.variants));

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use api::protocol::events::ModelFact;
 use api::protocol::session::{Assignment, ExitCause};
-use api::records::{Failure, Phase, Placement};
+use api::records::{Failure, Phase, Placement, SetupAttempts};
 use api::spec::Spec;
 use api::spec::command::{CommandAssignment, CommandSpec};
 
@@ -152,10 +152,14 @@ impl Leader {
         let leaves = leaves.map(|worker| self.how_it_leaves(&worker));
         let leaves = command.status.preempted.clone().or(leaves).or(stopped);
         if let Some(end) = End::of(command, spec, &failures, leaves.is_some()) {
+            let relocation = self.relocation(command);
             let failed = || end.cause.as_ref().map(|failure| command.describe(failure));
             let what = leaves.or_else(failed).unwrap_or_default();
             let still = presence.present.len() + presence.away.len();
             if still == 0 {
+                if let Some(relocation) = relocation {
+                    return self.requeue_elsewhere(draft, command, &relocation);
+                }
                 // One that starts again waits in the queue.
                 if is_saving && !end.restarts {
                     return draft.waits(&command.id, &format!("{what}; waiting for {SAVING}"));
@@ -192,7 +196,10 @@ impl Leader {
         };
         let app = presence.present.first().filter(|_| spec.app);
         let app = app.and_then(|place| self.task(command, place)?.address);
-        if command.phase() == Phase::Starting && presence.present.iter().all(has_started) {
+        if command.phase() == Phase::Starting
+            && presence.away.is_empty()
+            && presence.present.iter().all(has_started)
+        {
             self.change(draft, command, |status| {
                 status.phase = Phase::Running;
                 status.reason = processes;
@@ -236,7 +243,7 @@ impl Leader {
         end.cause.iter().for_each(|failure| after.add_failure(failure));
         let soon = failures_within(&after, SOON_MS);
         let was_killed = |it: &Failure| matches!(it.cause, ExitCause::Signal { signal: 9, .. });
-        let (phase, reason) = match (end.restarts, end.failures) {
+        let (phase, mut reason) = match (end.restarts, end.failures) {
             // Its saved files keep it from failing.
             (true, _) if soon > SOON_KILLS_MAX && end.cause.as_ref().is_some_and(was_killed) => {
                 let often = format!("{what}; {soon} failures in a row came soon after a start");
@@ -256,11 +263,18 @@ impl Leader {
             }
             (false, _) => (Phase::Failed, what.to_owned()),
         };
+        let has_failed_setup = self.has_failed_setup(command);
+        if let Some(failure) = end.cause.as_ref().filter(|_| has_failed_setup) {
+            reason += &command.describe_other_cause(&failure.cause);
+        }
         draft.note(&command.id, command.generation(), None, reason.clone());
         self.change(draft, command, |status| {
             leave_gang(status, phase, reason, now);
             (status.failures, status.retried) = (end.failures, end.retried);
             status.model = None;
+            if has_failed_setup {
+                status.setup = SetupAttempts::default();
+            }
             end.cause.iter().for_each(|failure| status.add_failure(failure));
             status.first_cause = end.cause.or(status.first_cause.take());
         });

@@ -58,6 +58,10 @@ pub struct Process {
 }
 
 impl Process {
+    pub fn is_in_setup(&self) -> bool {
+        self.stage == Stage::Begins && self.worked == 0 && self.held.is_none()
+    }
+
     pub fn new(assignment: Assignment, resources: GrantedResources) -> Self {
         let (rank, world_size, restore) = match &assignment {
             Assignment::Train(it) => (Some(it.rank), it.world_size, it.restore.as_ref()),

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use api::ids::{Generation, Name, TaskId};
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, TaskEvent,
-    TaskView, WorkerHello, WorkerMessage,
+    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, SetupFailure,
+    TaskEvent, TaskView, WorkerHello, WorkerMessage,
 };
 use api::resources::{GpuList, GrantedResources, HostResources};
 use coordinator_core::{Input, Millis, SessionId};
@@ -61,9 +61,13 @@ impl Worker {
     }
 
     pub fn end(&mut self, task: &TaskId, cause: ExitCause) {
+        // An error before a process has done anything is one of its setup.
+        let is_new = self.tasks.get(task).is_some_and(Process::is_in_setup);
+        let is_error = matches!(cause, ExitCause::Code { damaged: None, .. });
+        let setup = (is_new && is_error).then_some(SetupFailure::Failed);
         let ended = self.tasks.remove(task).map(|process| process.assignment);
         let saving = matches!(ended, Some(Assignment::Command(_))) && cause != ExitCause::Completed;
-        self.facts.push_back((task.clone(), TaskEvent::Exited { cause, saving }));
+        self.facts.push_back((task.clone(), TaskEvent::Exited { cause, saving, setup }));
         self.facts.extend(saving.then(|| (task.clone(), TaskEvent::Saved { fact: None })));
     }
 
@@ -365,7 +369,7 @@ impl World {
             worker.end(&other, ExitCause::Killed { reason });
         }
         worker.tasks.insert(task.clone(), Process::new(assignment, resources));
-        worker.facts.push_back((task, TaskEvent::Started { pid: 1 }));
+        worker.facts.push_back((task, TaskEvent::Started { pid: 1, is_set_up: false }));
     }
 
     /// A task starts where there is room for it, in the world and not only in the leader's books.

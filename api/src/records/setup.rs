@@ -1,0 +1,36 @@
+//! The workers on which a workload could not be set up. The leader places it elsewhere.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::Name;
+use crate::protocol::exit_cause::SetupFailure;
+
+/// The failed setups of one workload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SetupAttempts {
+    /// The last failure on each worker.
+    pub failed: BTreeMap<Name, FailedSetup>,
+    /// No better worker is left, so none may decline the workload any more.
+    pub is_forced: bool,
+}
+
+/// A failed setup on one worker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedSetup {
+    /// Whether the worker tried.
+    pub kind: SetupFailure,
+    /// The error message.
+    pub reason: String,
+    /// Milliseconds since the Unix epoch, by the leader's clock.
+    pub time_ms: u64,
+}
+
+impl SetupAttempts {
+    /// The workers that get no new tasks of the workload.
+    pub fn excluded_workers(&self) -> BTreeSet<Name> {
+        self.failed.keys().cloned().collect()
+    }
+}
