@@ -14,6 +14,7 @@
 
 #![deny(unsafe_code)]
 
+mod copy;
 mod diff;
 mod export;
 mod format;
@@ -23,6 +24,7 @@ mod restore;
 mod save;
 mod tools;
 
+pub use copy::copy_checkpoint;
 pub use diff::{DiffReport, Difference, TensorDiff, diff};
 pub use export::{ExportReport, export};
 pub use format::manifest::{MANIFEST_VERSION, Manifest, ManifestInfo, ShardEntry};

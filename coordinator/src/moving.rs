@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use coordinator_core::moved::{self, Base, Move, files_key};
+use coordinator_core::ownership::Ownership;
 use coordinator_core::{Records, Transaction};
 use store::{Store, StoreError};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::leader::attempts::{AttemptError, in_time};
+use crate::leader::shared_store::ownership::is_shared;
 
 /// Longest request for the mark.
 const STORE_WAIT: Duration = Duration::from_secs(30);
@@ -46,7 +48,7 @@ pub(crate) async fn follow(
         }
         found => found?,
     };
-    rewrite_objects(&moved, store, || Ok(store.clone())).await?;
+    rewrite_objects(&moved, records, store, || Ok(store.clone())).await?;
     warn!(
         "the store has moved from `{from}` to `{to}`: records name the new one, and the former is closed to all projects"
     );
@@ -78,21 +80,29 @@ async fn mark(store: Store, key: String) {
     }
 }
 
-/// Changes the objects of the new `store` that name the former one. `with_key` opens it for reading, if that is needed.
+/// Changes this cluster's objects in the new `store` that name the former one. `with_key` opens it for reading, if that is needed.
 ///
 /// # Errors
 /// If the store fails. It is harmless to repeat.
 pub async fn rewrite_objects(
     moved: &Move,
+    records: &Records,
     store: &Store,
     with_key: impl FnOnce() -> Result<Store, StoreError>,
 ) -> Result<(), StoreError> {
     let has = |key: &str, at: usize, name: &str| key.split('/').nth(at) == Some(name);
     // A cached result names its files. The steps run once more instead.
     let all = store.list("pipelines").await?.into_iter().map(|object| object.key);
-    store.delete_all(all.filter(|key| has(key, 2, "cache")).collect()).await?;
+    let ownership = Ownership::of(records);
+    let is_own = |key: &str| ownership.as_ref().is_none_or(|own| own.may_delete(key));
+    store.delete_all(all.filter(|key| has(key, 2, "cache") && is_own(key)).collect()).await?;
     // An asynchronous request that has not ended knows where its result goes.
-    let mut open = store.list("queues").await?;
+    let folder = match crate::journal::name(records) {
+        Some(name) => store::keys::queues(&name),
+        None if is_shared(store, ownership.as_ref()).await? => return Ok(()),
+        None => "queues".to_owned(),
+    };
+    let mut open = store.list(&folder).await?;
     open.retain(|it| has(&it.key, 3, "open"));
     if open.is_empty() {
         return Ok(());

@@ -15,6 +15,45 @@ pub const MODEL_ARCHIVE: &str = "model.tar.gz";
 /// The manifest within a [`checkpoint`] folder.
 pub const MANIFEST: &str = "manifest.json";
 
+/// The folder with the descriptions of all runs. It is outside of `jobs/`, where a run's own processes can write.
+pub const RUNS: &str = "runs";
+
+/// The folder with everything that a workload writes.
+pub fn workload(id: &Name) -> String {
+    format!("jobs/{id}")
+}
+
+/// The folder with the descriptions of the runs that have this name.
+pub fn runs_named(name: &Name) -> String {
+    format!("{RUNS}/{name}")
+}
+
+/// The folder with the description of one run.
+pub fn run_folder(name: &Name, id: &Name) -> String {
+    format!("{}/{id}", runs_named(name))
+}
+
+/// The description of a run.
+pub fn run_description(name: &Name, id: &Name) -> String {
+    format!("{}/run.json", run_folder(name, id))
+}
+
+/// The id of the workload to which a key below `jobs/` or [`RUNS`] belongs.
+pub fn workload_id(key: &str) -> Option<&str> {
+    match key.split('/').collect::<Vec<_>>()[..] {
+        ["jobs", id, ..] | [RUNS, _, id, ..] => Some(id),
+        _ => None,
+    }
+}
+
+/// The id in a key that [`run_description`] made; anything else is `None`.
+pub fn parse_run_description(key: &str) -> Option<Name> {
+    match key.split('/').collect::<Vec<_>>()[..] {
+        [RUNS, _, id, "run.json"] => id.parse().ok(),
+        _ => None,
+    }
+}
+
 /// The folder of all checkpoints of a job.
 pub fn checkpoints(job: &Name) -> String {
     format!("jobs/{job}/checkpoints")
@@ -107,6 +146,13 @@ pub fn parse_files(command: &Name, key: &str) -> Option<Generation> {
 /// The folder of a model that was not trained here. `digest`: a hash of its files.
 pub fn imported_model(digest: &str) -> String {
     format!("imported/{digest}")
+}
+
+/// The folder of an imported model that is named after the `hash` of its content. The cluster's tag replaces the first
+/// digits, so that no cluster deletes a folder that another one uses.
+pub fn imported_content(project_prefix: &str, cluster_tag: &str, hash: &str) -> String {
+    let rest = hash.get(cluster_tag.len()..).unwrap_or_default();
+    imported_model(&format!("{project_prefix}{cluster_tag}{rest}"))
 }
 
 /// The tree of the files that a host has added to a model, within a [`model`] folder.

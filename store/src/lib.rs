@@ -18,6 +18,7 @@ pub mod local;
 mod nonce;
 pub mod objects;
 mod own_bucket;
+pub mod ownership;
 mod packages;
 mod probe;
 mod publish;

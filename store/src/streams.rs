@@ -8,7 +8,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use object_store::PutPayload;
 
 use crate::error::StoreError;
-use crate::store::{Store, with_retries};
+use crate::store::{Store, retry, with_retries};
 use crate::upload::{part_bytes, upload};
 
 /// What a reader holds in memory.
@@ -57,7 +57,46 @@ impl Store {
         self.put_parts(key, part_bytes(bytes.unwrap_or(0)) as usize, content).await
     }
 
-    /// The same with parts of this size.
+    /// Copies an object whose content must have the BLAKE3 `hash`. `on_progress` is told the size of each piece.
+    ///
+    /// The content passes through this process, because the encryption of an object depends on its key.
+    pub async fn copy_verified(
+        &self,
+        from: &str,
+        to: &str,
+        hash: &str,
+        on_progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), StoreError> {
+        retry(self.patience, || self.try_copy(from, to, hash, on_progress)).await
+    }
+
+    async fn try_copy(
+        &self,
+        from: &str,
+        to: &str,
+        hash: &str,
+        on_progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), StoreError> {
+        let source = self.open_object(from).await?;
+        let mut hasher = blake3::Hasher::new();
+        let content = source.read(0..source.bytes).inspect_ok(|piece| {
+            hasher.update(piece);
+            on_progress(piece.len() as u64);
+        });
+        self.put_stream(to, Some(source.bytes), content.boxed()).await?;
+
+        let found = hasher.finalize().to_hex();
+        if found.as_str() != hash {
+            self.delete(to).await?;
+            return Err(StoreError::corrupt(
+                from,
+                format!("its BLAKE3 is {found}, expected {hash}"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// The same as [`Store::put_stream`] with parts of this size.
     pub(crate) async fn put_parts(
         &self,
         key: &str,

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::ids::{Generation, Name, NodeId};
 use crate::protocol::events::ModelFact;
 use crate::protocol::query::Query;
+use crate::protocol::stored::{AdoptRequest, RunFilter, StoredRun};
 use crate::spec::Spec;
 use crate::spec::serving::Demand;
 use crate::tracking::{ExperimentEdit, Log, Measured};
@@ -70,6 +71,18 @@ pub enum Command {
         /// The job with new settings. A job that has succeeded only continues with it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         spec: Option<Spec>,
+    },
+    /// Lists runs of other clusters. The answer is a [`StoredRuns`](super::stored::StoredRuns).
+    StoredRuns {
+        /// Which runs.
+        filter: RunFilter,
+    },
+    /// Continues a run of another cluster. The answer is an [`AdoptProgress`](super::stored::AdoptProgress).
+    Adopt(Box<AdoptRequest>),
+    /// Queues an adopted run whose files are copied. Only the leader itself sends this. The answer is the record.
+    QueueAdopted {
+        /// The run, with the id and the checkpoints of the copy.
+        run: Box<StoredRun>,
     },
     /// Deletes a workload that has ended, with its checkpoints and logs, or another record with its children, which are
     /// stopped first. The answer is the id of the record.
@@ -212,6 +225,8 @@ impl Command {
             Self::Query(_) => "query",
             Self::Stop { .. } => "stop",
             Self::Resume { .. } => "resume",
+            Self::StoredRuns { .. } => "stored-runs",
+            Self::Adopt(_) | Self::QueueAdopted { .. } => "adopt",
             Self::Delete { .. } => "delete",
             Self::Register { .. } => "register",
             Self::Drain { .. } => "drain",

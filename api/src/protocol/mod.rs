@@ -16,6 +16,7 @@ pub mod offload;
 pub mod query;
 pub mod renewal;
 pub mod session;
+pub mod stored;
 pub mod tenant;
 
 pub use api_tls as tls;

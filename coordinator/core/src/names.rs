@@ -21,7 +21,8 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 pub(crate) use self::projects::{
-    check_reserved, claim, claim_own, claim_title, is_per_project, kin, owner, with_full_name,
+    check_reserved, claim, claim_own, claim_title, gives_name_to_workload, is_per_project, kin,
+    owner, with_full_name,
 };
 use crate::decision::Refusal;
 use crate::draft::Draft;
@@ -30,6 +31,7 @@ use crate::kinds::pipeline::record::KIND_PIPELINE_COPY;
 use crate::kinds::team::Key;
 use crate::kinds::{Kind, experiment, model_group, run};
 use crate::members::Members;
+use crate::ownership::numbered_id;
 use crate::records::Records;
 use crate::text::{list, quoted};
 use crate::transaction::RecordKey;
@@ -130,21 +132,29 @@ pub(crate) fn is_used(records: &Records, name: &Name) -> bool {
     })
 }
 
-/// The id of a new workload, recorded as the newest of its name. `number` was never used before.
-pub(crate) fn new_id(draft: &mut Draft, records: &Records, spec: &Spec, number: u64) -> Name {
-    let (kind, name) = (spec.kind(), spec.name());
+/// Whether a new workload could have its name as its id, as far as this cluster knows.
+pub(crate) fn can_be_id(records: &Records, name: &Name) -> bool {
     let last = name.as_str().rsplit('-').next().unwrap_or_default();
     let looks_like_id = last.bytes().all(|byte| byte.is_ascii_digit()) || run::is_id(name.as_str());
     // After a restore, the store can have the files of workloads that the backup does not know.
     let is_restored = || Members::of(records).is_some_and(|it| !it.origin.is_empty());
-    let may_be_used = records.head().has_lost || is_used(records, name) || is_restored();
-    let id = match looks_like_id || may_be_used {
-        true => name.numbered(number),
-        false => name.clone(),
-    };
+    !(looks_like_id || records.head().has_lost || is_used(records, name) || is_restored())
+}
+
+/// The id of a new workload. `number` was never used before. `is_claimed`: no other cluster can use the name as an id.
+pub(crate) fn new_id(records: &Records, name: &Name, number: u64, is_claimed: bool) -> Name {
+    match is_claimed && can_be_id(records, name) {
+        true => name.clone(),
+        false => numbered_id(records, name, number),
+    }
+}
+
+/// Records that a workload is the newest of its name.
+pub(crate) fn set_newest(draft: &mut Draft, records: &Records, spec: &Spec, id: &Name) {
+    let kind = spec.kind();
+    let name = spec.name();
     let record = NameRecord { newest: id.to_string(), ..read(records, kind, name.as_str()) };
     draft.put(key(kind, name.as_str()), &record);
-    id
 }
 
 /// The version of a new model of this name. No other one has had it.

@@ -84,6 +84,9 @@ pub struct Rights {
     /// The same: the [prefix](api::spec::prefix) for the source folders and models that it stores.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub store_prefix: String,
+    /// Only in the answer to `Whoami`: the [tag](crate::ownership) in this cluster's keys.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cluster_tag: String,
 }
 
 /// Whether a record is not confined to a project. The default experiment takes the runs of all of them.

@@ -200,7 +200,9 @@ impl Segments {
     /// Shows the other coordinators that this one has their store.
     pub(super) async fn witness(&self, node: NodeId) -> Result<(), ArchiveError> {
         let content = node.to_string().into();
-        Ok(in_time(STORE_WAIT, self.0.put(&format::witness(node), content)).await?)
+        // An existing one may be another cluster's.
+        in_time(STORE_WAIT, self.0.put_if_absent(&format::witness(node), content)).await?;
+        Ok(())
     }
 
     /// Whether another coordinator could load what this one writes.

@@ -17,6 +17,8 @@ use api::tracking::KIND_ANY_RUN;
 use api::{Generation, JobSpec, pb};
 use coordinator_core::kinds::team::{Key, Project};
 use coordinator_core::kinds::{KINDS, Kind, run};
+use coordinator_core::leader::name_to_claim;
+use coordinator_core::ownership::{Ownership, cluster_tag};
 use coordinator_core::rights::{Action, Rights};
 use coordinator_core::{RecordKey, Records, Refusal};
 use tonic::Status;
@@ -24,8 +26,11 @@ use tonic::Status;
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::index::Index;
+use crate::leader::attempts::in_time;
 use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::Leadership;
+use crate::leader::shared_store::adoption::Adoption;
+use crate::leader::shared_store::{ownership, search};
 use crate::leader::{cost, hub_tokens};
 use crate::raft_node::RaftHandle;
 use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
@@ -102,6 +107,35 @@ impl Commands {
                 job.validate().map_err(|error| Status::invalid_argument(error.to_string()))?;
                 (self.validate)(job).map_err(Status::invalid_argument)?;
             }
+            Command::Resume { .. } => self.check_own_files(&records, &resolved).await?,
+            Command::Apply(apply) if apply.kind == Project::NAME => {
+                self.check_project_name(&records, apply.name.as_str()).await?;
+            }
+            Command::StoredRuns { filter } => {
+                let records = Records::clone(&records);
+                let found = search::find(&self.flight_logs.store, &records, &rights, filter).await;
+                let found = found.map_err(|error| Status::unavailable(error.to_string()))?;
+                return reply(to_json(&found));
+            }
+            Command::Adopt(request) => {
+                if let Spec::Job(job) = &request.spec {
+                    (self.validate)(job).map_err(Status::invalid_argument)?;
+                }
+                let adoption = Adoption {
+                    store: self.flight_logs.store.clone(),
+                    records,
+                    leadership,
+                    caller: rights.caller,
+                    request_id: self::request_id(what, &request.token)?,
+                    request: (**request).clone(),
+                };
+                return reply(to_json(&adoption.poll()?));
+            }
+            Command::QueueAdopted { .. } => {
+                return Err(Status::invalid_argument(
+                    "only the leader sends this command: use `adopt`",
+                ));
+            }
             Command::Get { kind, id } => {
                 return self.get(entrance, &rights, &leadership, kind, id).await;
             }
@@ -154,7 +188,8 @@ impl Commands {
             }
             Command::Whoami => {
                 let (store_uri, store_prefix) = (entrance.store_uri.clone(), rights.prefix());
-                return reply(to_json(&Rights { store_uri, store_prefix, ..rights }));
+                let cluster_tag = cluster_tag(&records);
+                return reply(to_json(&Rights { store_uri, store_prefix, cluster_tag, ..rights }));
             }
             Command::Seal { name, value } => {
                 return reply(to_json(&entrance.seal(rights.project(), name, value)?));
@@ -213,9 +248,45 @@ impl Commands {
             }
             _ => Vec::new(),
         };
+        if let Some(name) = name_to_claim(&records, &resolved) {
+            let is_granted = ownership::claim(&self.flight_logs.store, &records, &name).await;
+            leadership.answer_claim(name, is_granted).await;
+        }
         let answer = leadership.request(rights.caller.clone(), command, request_id).await?;
         let json = shorten(&rights, entrance.answer(&rights, what, makes_key, answer)?);
         Ok(pb::ExecuteReply { json, notices })
+    }
+
+    /// Refuses the name of a removed project whose files are still in place. A new project would inherit them.
+    async fn check_project_name(&self, records: &Records, name: &str) -> Result<(), Status> {
+        let Some(own) = Ownership::of(records).filter(|_| Project::is_removed(records, name))
+        else {
+            return Ok(());
+        };
+        let is_kept =
+            store::ownership::is_project_kept(&self.flight_logs.store, &own.mark, name).await;
+        if is_kept.map_err(|error| Status::unavailable(error.to_string()))? {
+            return Err(Status::failed_precondition(format!(
+                "the files of the removed project `{name}` are still in place, because other clusters use the store: \
+                 choose another name"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Refuses to resume a run whose folder in the store is another cluster's.
+    async fn check_own_files(&self, records: &Records, command: &Command) -> Result<(), Status> {
+        let Command::Resume { name, .. } = command else { return Ok(()) };
+        let Ok(RecordKey { id, .. }) = job_key(records, name) else { return Ok(()) };
+
+        let own = Ownership::of(records);
+        let is_foreign = ownership::is_foreign(&self.flight_logs.store, own.as_ref(), &id);
+        if in_time(ownership::CLAIM_WAIT, is_foreign).await.unwrap_or(false) {
+            return Err(Status::failed_precondition(format!(
+                "`jobs/{id}` in this store belongs to another cluster: correct `store.uri`, or submit the job again"
+            )));
+        }
+        Ok(())
     }
 
     /// Only the index knows whether archived records belong to a project.
@@ -254,6 +325,8 @@ impl Commands {
             _ => find(records, kind, id),
         })?;
         let found = leadership.journal.get(&key).await?;
+        // A client that learns of a run's end may delete the cluster next.
+        leadership.descriptions.flush_if_ended(&key, &found.json).await;
         let mut answer = listed(&key, &found)?;
         if kind == KIND_ANY_RUN {
             let inherited = run::is_in_discarded(&records, &found.json);
@@ -286,6 +359,8 @@ pub(crate) fn target(command: &Command) -> String {
             format!("{kind}/{name}")
         }
         Command::Resume { name, .. } => format!("{KIND_WORKLOAD}/{name}"),
+        Command::Adopt(request) => format!("{KIND_WORKLOAD}/{}", request.id),
+        Command::QueueAdopted { run } => format!("{KIND_WORKLOAD}/{}", run.id),
         Command::Register { name, .. } => format!("{}/{name}", api::records::KIND_MODEL),
         Command::Drain { worker, .. }
         | Command::Undrain { worker }

@@ -20,6 +20,7 @@ use api::{Generation, Name, Spec};
 use checkpoint::{References, Stays, StoredCheckpoint, delete_checkpoint, list_checkpoints};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::kinds::model;
+use coordinator_core::ownership::Ownership;
 use coordinator_core::{RecordError, RecordKey, Records, Retention};
 use store::{Store, StoreError, delete_old_sources, keys};
 use tokio::sync::Semaphore;
@@ -31,6 +32,7 @@ use self::deletions::Deletions;
 pub(crate) use self::deletions::note_of;
 use crate::flight::drop_old_flights;
 use crate::leader::attempts::{AttemptError, in_time, retry};
+use crate::leader::shared_store::ownership::{is_foreign, is_shared};
 
 /// Jobs whose garbage is collected at once: deletions must not slow down those who write to the store.
 const COLLECTIONS_AT_ONCE: usize = 4;
@@ -215,6 +217,11 @@ impl Shared {
     async fn collect_sources(self: Arc<Self>) {
         loop {
             let delete = || async {
+                // Only the records of the other clusters could say which folders they need.
+                let own = Ownership::of(&(self.records)());
+                if in_time(LIST_WAIT, is_shared(&self.store, own.as_ref())).await? {
+                    return Ok(());
+                }
                 let needed = self.weeks_of_sources().await?;
                 in_time(DELETE_WAIT, delete_old_sources(&self.store, &needed)).await
             };
@@ -247,6 +254,10 @@ impl Shared {
         job: &Name,
         ended: Option<Generation>,
     ) -> Result<(), AttemptError> {
+        let own = Ownership::of(&(self.records)());
+        if in_time(LIST_WAIT, is_foreign(&self.store, own.as_ref(), job.as_str())).await? {
+            return Ok(());
+        }
         // The records are read first: what they contain is in the listing, and checkpoints that are written later
         // only refer to ones that stay according to these records.
         let retention = Retention::of(&(self.records)(), job)?;
@@ -342,8 +353,18 @@ impl Shared {
     }
 }
 
-async fn delete_folder(store: &Store, folder: &str) -> Result<(), AttemptError> {
-    in_time(FOLDER_WAIT, store.delete_below(folder, |_| false)).await?;
+/// Deletes this cluster's objects below a folder.
+async fn delete_folder(shared: &Shared, folder: &str) -> Result<(), AttemptError> {
+    let store = &shared.store;
+    let own = Ownership::of(&(shared.records)());
+    if let Some(id) = keys::workload_id(folder)
+        && in_time(LIST_WAIT, is_foreign(store, own.as_ref(), id)).await?
+    {
+        return Ok(());
+    }
+
+    let stays = move |key: &str| own.as_ref().is_some_and(|own| !own.may_delete(key));
+    in_time(FOLDER_WAIT, store.delete_below(folder, stays)).await?;
     // Their names are the user's, too.
     if folder.ends_with("/artifacts") || folder.starts_with("pipelines/") {
         store.remove_empty_folders(folder);

@@ -10,6 +10,8 @@ use tracing::{error, info};
 
 use crate::journal::{Journal, tasks};
 use crate::leader::leadership::{INPUTS_MAX, LeaderInput, Leadership};
+use crate::leader::shared_store::descriptions::Descriptions;
+use crate::leader::shared_store::heartbeat;
 use crate::leader::term::{Term, TermEnded, TermOptions};
 use crate::queues::Queues;
 
@@ -75,8 +77,17 @@ impl LeaderLoop {
         let features = Arc::new(features::Groups::new(features, records, over.clone()));
         options.handlers.add(&ERASE, &features, crate::features::erase);
         let (feeds, reporters) = Default::default();
-        let leadership =
-            Leadership { inputs, feeds, journal, features, reporters, over: over.clone() };
+        let descriptions = Arc::<Descriptions>::default();
+        let leadership = Leadership {
+            inputs,
+            feeds,
+            journal,
+            features,
+            reporters,
+            descriptions: Arc::clone(&descriptions),
+            adoptions: Arc::default(),
+            over: over.clone(),
+        };
         let begun = tokio::select! {
             biased;
             () = shutdown.cancelled() => return None,
@@ -94,6 +105,12 @@ impl LeaderLoop {
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());
             tokio::spawn(over.clone().run_until_cancelled_owned(cleanup));
             self.queues.lead(raft.clone(), leadership.clone(), self.options.handlers.clone());
+
+            let store = &flight_logs.store;
+            let describing = Arc::clone(&descriptions).run(store.clone(), raft.clone());
+            tokio::spawn(over.clone().run_until_cancelled_owned(describing));
+            let beating = heartbeat::run(store.clone(), raft.clone(), Arc::clone(&descriptions));
+            tokio::spawn(over.clone().run_until_cancelled_owned(beating));
         }
         self.leaderships.send_replace(Some(leadership));
         let ended = tokio::select! {
@@ -106,6 +123,11 @@ impl LeaderLoop {
         };
         // First new callers are refused, then the answers and sessions of the term end.
         self.leaderships.send_replace(None);
+        if ended.is_none() && *is_active {
+            // No leader may follow, as after a local run.
+            descriptions.flush(None).await;
+            heartbeat::write_last(&flight_logs.store, &raft.records(), &descriptions).await;
+        }
         over.cancel();
         ended
     }

@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::journal::Journal;
+use crate::leader::shared_store::descriptions::Descriptions;
+use crate::leader::shared_store::progress::Adoptions;
 use crate::leader::watch::Feeds;
 use crate::queues::reporters::Reporters;
 use crate::rpc::session_handle::SessionHandle;
@@ -48,6 +50,8 @@ pub(crate) enum LeaderInput {
     Detached { session: SessionId },
     /// The result of an effect.
     Core(Input),
+    /// The store's answer to the claim of a name.
+    Claimed { name: Name, is_granted: bool },
     /// A change of the archive. The reply follows its commit.
     Archive { step: Archiving, reply: oneshot::Sender<()> },
     /// Gives the journal a folder. The reply follows its commit.
@@ -106,6 +110,8 @@ pub(crate) struct Leadership {
     pub(crate) journal: Arc<Journal>,
     pub(crate) features: Arc<features::Groups>,
     pub(crate) reporters: Arc<Reporters>,
+    pub(crate) descriptions: Arc<Descriptions>,
+    pub(crate) adoptions: Arc<Adoptions>,
     /// Cancelled when the term ends.
     pub(crate) over: CancellationToken,
 }
@@ -138,6 +144,11 @@ impl Leadership {
     /// Gives the leader the result of an effect. If the term has ended, the next leader does it again.
     pub(crate) async fn tell(&self, input: Input) {
         let _ = self.inputs.send(LeaderInput::Core(input)).await;
+    }
+
+    /// Gives the leader the store's answer to a claim. If the term has ended, the next leader claims again.
+    pub(crate) async fn answer_claim(&self, name: Name, is_granted: bool) {
+        let _ = self.inputs.send(LeaderInput::Claimed { name, is_granted }).await;
     }
 
     /// Returns when the journal has a folder.

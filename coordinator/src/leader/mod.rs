@@ -10,6 +10,7 @@ mod hub_tokens;
 pub(crate) mod leader_loop;
 pub(crate) mod leadership;
 pub(crate) mod secrets;
+pub(crate) mod shared_store;
 pub(crate) mod tasks;
 pub(crate) mod term;
 pub(crate) mod watch;

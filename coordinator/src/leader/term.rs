@@ -38,6 +38,7 @@ use crate::leader::epoch::tie;
 use crate::leader::gc::{GarbageCollector, note_of};
 use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
 use crate::leader::secrets::GangSecrets;
+use crate::leader::shared_store::descriptions::{changed_runs, deletion_for};
 use crate::leader::tasks::Tasks;
 use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
 use crate::rpc::identity;
@@ -250,6 +251,10 @@ impl Term {
                 self.decide(Input::WorkerDetached { session }, None)?.has_written
             }
             LeaderInput::Core(input) => self.decide(input, None)?.has_written,
+            LeaderInput::Claimed { name, is_granted } => {
+                self.leader.answer_claim(name, is_granted);
+                return self.repeat(Input::Committed);
+            }
             LeaderInput::Ranks { job, generation, request, question, reply } => {
                 let mut places = self.leader.places(&job, generation);
                 if let LeaderQuestion::Stacks { only: Some(only), .. } = question {
@@ -476,7 +481,11 @@ impl Term {
         if let Some(fault) = self.leader.misled() {
             return Err(fault.clone().into());
         }
-        let Decision { mut transaction, effects, reply, reason } = decision;
+        self.start_claims();
+        let Decision { mut transaction, mut effects, reply, reason } = decision;
+        let description_deletions: Vec<_> =
+            effects.iter().filter_map(|effect| deletion_for(&self.records, effect)).collect();
+        effects.extend(description_deletions);
         match (self.attempt.take(), &reply, &mut transaction) {
             (Some(attempt), Some(Err(refusal)), _) => {
                 attempt.refused(&self.records, &self.options.audit, refusal);
@@ -535,7 +544,15 @@ impl Term {
         let applied = self.options.raft.begin(&transaction)?;
         let since = Instant::now();
         self.under_way.push_back(UnderWay { since, applied, then: Vec::new() });
-        Ok(())
+
+        let runs = changed_runs(&transaction.writes);
+        if runs.is_empty() || !self.options.is_active {
+            return Ok(());
+        }
+        self.then(move |term| {
+            term.leadership.descriptions.mark_changed(runs);
+            Ok(())
+        })
     }
 }
 

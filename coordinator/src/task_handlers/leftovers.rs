@@ -9,6 +9,8 @@ use api::spec::prefix;
 use coordinator_core::kinds::team::Leftovers;
 use store::{Store, StoreError, keys};
 
+use crate::leader::shared_store::ownership::is_shared;
+
 /// The folders with the files of all projects, if the store is a folder. The second has the keys that end with a slash.
 const IN_FOLDER: [&str; 2] = ["buckets/cohort/projects", "buckets/.folders/cohort/projects"];
 /// The same in any other store.
@@ -16,10 +18,16 @@ const IN_BUCKET: &str = "files/projects";
 
 /// The handler of [`SET_ASIDE`](coordinator_core::kinds::team::SET_ASIDE). It blocks.
 pub(super) async fn set_aside(section: &StoreSection, left: Leftovers) -> Result<(), StoreError> {
-    let Leftovers { project, folder } = left;
+    let Leftovers { project, folder, ownership } = left;
     // Objects move as they are stored.
     let raw = StoreSection { encryption: EncryptionSection::default(), ..section.clone() };
     let store = Store::open(&raw, &raw.uri)?;
+    // Another cluster may have a project of this name.
+    if let Some(own) = &ownership
+        && is_shared(&store, Some(own)).await?
+    {
+        return store::ownership::keep_project(&store, &own.mark, &project).await;
+    }
     if let Some(root) = store.folder() {
         for all in IN_FOLDER.map(|all| root.join(all)) {
             rename(&all.join(&project), &all.join(&folder))?;

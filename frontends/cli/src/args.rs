@@ -128,6 +128,21 @@ pub struct Submit {
     /// Show the progress until the job ends. --local always does this.
     #[arg(long, short)]
     pub follow: bool,
+    /// Continue the job if this cluster or the store has it unfinished, do nothing if it has succeeded, and otherwise start it.
+    #[arg(long)]
+    pub resume: bool,
+}
+
+/// `cluster run`. Searches and schedules have only the options in `run`.
+#[derive(Debug, Args)]
+pub struct RunOnce {
+    /// Continue the command if this cluster or the store has it unfinished, do nothing if it has succeeded, and otherwise
+    /// start it. Needs --name.
+    #[arg(long)]
+    pub resume: bool,
+    /// What to run.
+    #[command(flatten)]
+    pub run: Run,
 }
 
 /// The name of a job. Some commands also accept an endpoint or a command of `cluster run`.
@@ -162,7 +177,13 @@ pub struct Resume {
     /// repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub overrides: Vec<String>,
-    /// Run the job on this machine without a cluster. --dir must be the folder of its first run.
+    /// For a command of another cluster: give a secret again, as for `cluster run`. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    pub secret: Vec<String>,
+    /// For a command of another cluster: continue with this number of processes.
+    #[arg(long, value_name = "N")]
+    pub ranks: Option<std::num::NonZeroU32>,
+    /// Run the job on this machine without a cluster. Needs --dir with the folder of its first run, or --config with its store.
     #[arg(long)]
     pub local: bool,
     /// Show the progress until the job ends. --local always does this.

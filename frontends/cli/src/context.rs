@@ -155,15 +155,23 @@ impl Access {
             None => Self::read(&dir)?,
         };
         let access = access.chosen(global)?;
-        if access.store_uri.is_empty()
-            && let Some(credential) = access.credential()?
-        {
-            let Self { coordinators, http, tls, .. } = &access;
-            let store = store::through_coordinator(coordinators, http, tls, &credential);
-            return Ok((access, store));
-        }
-        let store = access.store_section()?;
+        let store = access.store()?;
         Ok((access, store))
+    }
+
+    /// How this client reaches the store: through a coordinator after a login, and otherwise directly.
+    pub fn store(&self) -> Result<StoreSection> {
+        if self.store_uri.is_empty()
+            && let Some(credential) = self.credential()?
+        {
+            return Ok(store::through_coordinator(
+                &self.coordinators,
+                &self.http,
+                &self.tls,
+                &credential,
+            ));
+        }
+        self.store_section()
     }
 
     /// The settings of the store, as the hosts have them.
@@ -302,10 +310,25 @@ impl Access {
 
 /// A new folder for a local run: `.cohort/runs/NAME`, with a number if that already exists.
 pub(crate) fn free_run_folder(name: &str) -> PathBuf {
-    let runs = Path::new(DIR_DEFAULT).join("runs");
-    let numbered = (2u32..).map(|number| runs.join(format!("{name}-{number}")));
-    let mut folders = std::iter::once(runs.join(name)).chain(numbered);
-    folders.find(|folder| !folder.exists()).unwrap_or_else(|| runs.join(name))
+    run_folders(name).find(|folder| !folder.exists()).unwrap_or_default()
+}
+
+/// The folder of a local run: that of --dir, with `resume` the last one of this name, and otherwise a new one.
+pub(crate) fn local_run_folder(global: &Global, name: &str, resume: bool) -> PathBuf {
+    let existing = run_folders(name).take_while(|folder| resume && folder.exists());
+    // The folder `a-2` may also be that of a run with this name.
+    let is_of_other_name = |folder: &PathBuf| {
+        let runs = folder.join("store").join(store::keys::RUNS);
+        runs.exists() && !runs.join(name).exists()
+    };
+    let last = existing.filter(|folder| !is_of_other_name(folder)).last();
+    global.dir.clone().or(last).unwrap_or_else(|| free_run_folder(name))
+}
+
+fn run_folders(name: &str) -> impl Iterator<Item = PathBuf> {
+    let numbered = (2u32..).map(move |number| format!("{name}-{number}"));
+    let names = std::iter::once(name.to_owned()).chain(numbered);
+    names.map(|name| Path::new(DIR_DEFAULT).join("runs").join(name))
 }
 
 /// The process that runs the cluster holds a lock on this file.

@@ -138,7 +138,7 @@ pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Pag
                     }
                     select name="generation" aria-label="Generation" {
                         option value="" { "All generations" }
-                        @for it in 1..=status.generation.0 { option value=(it) selected[filter.generation == Some(it)] { "Generation " (it) } }
+                        @for it in status.adopted_generation.next().0..=status.generation.0 { option value=(it) selected[filter.generation == Some(it)] { "Generation " (it) } }
                     }
                     button { "Search" }
                     button name="errors" value="1" { "First error" }

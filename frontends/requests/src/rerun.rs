@@ -20,7 +20,7 @@ use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::schedule::{SCHEDULE_TAG, TIME_TAG};
 use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
 
-pub use self::source::{Restored, where_files_go};
+pub use self::source::{Restored, restore as restore_source, where_files_go};
 use crate::error::{Error, Result};
 use crate::options::numbered;
 

@@ -203,7 +203,7 @@ fn name_of(prefix: &Path, location: &Path) -> Option<(String, Path)> {
     let stored = match (first.as_ref(), kind.as_ref()) {
         ("jobs", "artifacts" | "checkpoints" | "files" | "model")
         | ("pipelines", "cache")
-        | ("images", _)
+        | ("images" | "runs", _)
         | ("features" | "logged-models" | "queues" | "source" | "records" | "triggers", _) => {
             location.clone()
         }

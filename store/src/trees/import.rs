@@ -76,13 +76,16 @@ pub async fn import_weights(
     let hashed = hashing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     let (sha256, bytes) = hashed.map_err(|error| StoreError::host(weights, &error))?;
     let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
-    let digest = format!("{}{}", store.project_prefix, blake3::hash(&identity).to_hex());
-    let key = key.unwrap_or_else(|| keys::imported_model(&digest));
+    let hash = blake3::hash(&identity).to_hex();
+    let key = key.unwrap_or_else(|| {
+        keys::imported_content(&store.project_prefix, &store.cluster_tag, &hash)
+    });
     let weights_key = format!("{key}/{}", keys::MODEL_WEIGHTS);
     store.check_key_once().await?;
     copy_file_to_store(store, &weights_key, weights, sent).await?;
     // The weights are there before the descriptor.
-    store.put(&format!("{key}/{}", keys::MODEL_DESCRIPTOR), descriptor).await?;
+    let descriptor_key = format!("{key}/{}", keys::MODEL_DESCRIPTOR);
+    crate::store::retry(store.patience, || store.put(&descriptor_key, descriptor.clone())).await?;
     Ok(ModelFact { key, sha256, bytes, ..ModelFact::default() })
 }
 

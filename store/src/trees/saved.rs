@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::spec::buckets::SAVED_CHECKPOINTS;
 use api::spec::command::SourceId;
 use api::{Generation, Name};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::store::ObjectInfo;
 use crate::{Entry, Store, StoreError, Tree, keys};
@@ -13,7 +14,42 @@ use crate::{Entry, Store, StoreError, Tree, keys};
 /// The file in which a processing job can say something at its end.
 pub const EXIT_MESSAGE: &str = "message";
 
+/// Files that are copied at the same time.
+const COPIES_AT_ONCE: usize = 8;
+
 impl Tree {
+    /// Copies these saved files to another command, as if its `generation` had saved them.
+    ///
+    /// # Errors
+    /// Those of the store, and if a file is damaged.
+    pub async fn copy_saved(
+        mut self,
+        store: &Store,
+        command: &Name,
+        generation: Generation,
+        on_progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), StoreError> {
+        let folder = format!("{}/{generation}/adopted", keys::files_content(command));
+        let mut originals = BTreeMap::new();
+        for entry in self.entries.values_mut() {
+            if let Entry::File(file) = entry {
+                let key = format!("{folder}/{}", file.hash());
+                originals.insert(key.clone(), file.clone());
+                file.key = key;
+            }
+        }
+
+        let mut copies = Vec::new();
+        for (key, original) in &originals {
+            copies.push(
+                store.copy_verified(&original.key, key, original.hash(), on_progress).boxed(),
+            );
+        }
+        stream::iter(copies).buffer_unordered(COPIES_AT_ONCE).boxed().try_collect::<()>().await?;
+
+        self.write(store, &keys::files_base(command, generation)).await
+    }
+
     /// What a command has saved until now.
     ///
     /// # Errors

@@ -185,6 +185,7 @@ impl Fields<'_> {
     }
 
     fn with_other_coordinators(&mut self) {
+        self.with_another_cluster();
         self.run("coordinator list", "");
         self.run("backup", "backup --without-store");
         fs::write(self.folder.join("backup.key"), "a".repeat(64)).expect("written");
@@ -210,6 +211,25 @@ impl Fields<'_> {
         self.add(
             "restore",
             &Running::start(restore.current_dir(self.folder)).finish().expect_code(0),
+        );
+    }
+
+    fn with_another_cluster(&mut self) {
+        let config = self.folder.join("same-store.toml");
+        let store = self.folder.join("cluster/store");
+        fs::write(&config, format!("[store]\nuri = \"file://{}\"\n", store.display()))
+            .expect("written");
+        let dir = self.folder.join("neighbour");
+        crate::common::does(
+            &config,
+            &format!("run --local --dir {} --name theirs -- true", dir.display()),
+        );
+
+        self.run("store runs", "");
+        let other = self.run("store clusters", "").last_json();
+        self.run(
+            "store delete",
+            &format!("{} --yes --force", other["cluster"].as_str().expect("a name")),
         );
     }
 

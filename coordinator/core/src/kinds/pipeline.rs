@@ -47,6 +47,7 @@ use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
+use crate::ownership::numbered_id;
 
 /// A saved pipeline.
 #[derive(Debug)]
@@ -135,7 +136,8 @@ impl Kind for PipelineRun {
         }
         // The position in the log only grows, so not even a deleted run had this id.
         let records = view.records();
-        let mut ids = (records.applied() + 1..).map(|number| name.numbered(number).to_string());
+        let mut ids =
+            (records.applied() + 1..).map(|number| numbered_id(records, name, number).to_string());
         Ok(ids.find(|id| records.get(Self::NAME, id).is_none()).unwrap_or_default())
     }
 

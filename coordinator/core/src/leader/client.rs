@@ -126,6 +126,7 @@ impl Leader {
             }
             Command::Stop { kind, name } => self.stop_by_name(draft, records, &kind, &name),
             Command::Resume { name, spec } => self.resume(draft, records, &name, spec),
+            Command::QueueAdopted { run } => self.queue_adopted(draft, records, &origin, *run),
             Command::Delete { kind, name, when_unused } => {
                 if !when_unused {
                     let view = self.view(records, &RecordKey::new(&kind, &name));
@@ -162,6 +163,8 @@ impl Leader {
             | Command::Workers
             | Command::AllWorkers
             | Command::Queue
+            | Command::StoredRuns { .. }
+            | Command::Adopt(_)
             | Command::Cost { .. }
             | Command::Cleanup { .. }
             | Command::Flight { .. } => {
@@ -250,7 +253,9 @@ impl Leader {
         while names::is_used(records, &name.numbered(self.numbers)) {
             self.numbers += 1;
         }
-        let id = names::new_id(draft, records, &spec, self.numbers);
+        let is_claimed = self.owners.claims.take_grant(records, &name);
+        let id = names::new_id(records, &name, self.numbers, is_claimed);
+        names::set_newest(draft, records, &spec, &id);
         let mut status = JobStatus {
             tracking,
             phase: Phase::Queued,

@@ -8,6 +8,7 @@ use api::records::{Desired, Record, Reference};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::claims::Claims;
 use super::offload::Offloads;
 use crate::decision::{Effect, Millis, Task};
 use crate::draft::Draft;
@@ -44,6 +45,7 @@ pub(super) struct Owners {
     tickets: BTreeMap<u64, RecordKey>,
     last_ticket: u64,
     pub(super) offloads: Offloads,
+    pub(super) claims: Claims,
 }
 
 impl Owners {

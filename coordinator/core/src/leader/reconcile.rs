@@ -19,6 +19,7 @@ use super::index::Workload;
 use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{Files, ModelSpec};
+use crate::kinds::pipeline::KIND_PIPELINE_RUN;
 use crate::kinds::team::Project;
 use crate::kinds::{self, Action, AnyKind, Applied, KINDS, Kind, View};
 use crate::names;
@@ -314,6 +315,18 @@ impl Leader {
                 return;
             }
         };
+        // Clients read the status in the response to a change, so that cannot wait. A new pipeline run can: they only use its id.
+        let can_wait = !is_changed || (kind.name() == KIND_PIPELINE_RUN && record.revision == 1);
+        if can_wait
+            && record.desired == Desired::Running
+            && self.owners.claims.request_missing(&asked, &key, &plan.actions)
+        {
+            self.owners.retry(&key, read, self.now.plus(RETRY_MS));
+            if is_changed {
+                self.write(draft, &key, &record);
+            }
+            return;
+        }
         self.owners.wait(&key, read, plan.wake);
         self.owners.set_tasks(draft, &key, plan.tasks);
         let former_writes = draft.writes().len();

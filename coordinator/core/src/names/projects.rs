@@ -1,7 +1,7 @@
 //! Which projects have a name, and whether a new record needs its full name.
 
 use api::ids::Name;
-use api::records::{DEFAULT_PROJECT, KIND_JOB, KIND_MODEL};
+use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_EXPERIMENT, KIND_RUN};
@@ -23,6 +23,11 @@ const WITH_COMMAND: [&str; 5] = ["notebook", "labeling", "transform", "optimizat
 const OF_MONITOR: [&str; 2] = ["alarm", "trigger"];
 /// Their names are any text, and are only in the records of names.
 const TITLED: [&str; 2] = [KIND_EXPERIMENT, KIND_RUN];
+
+/// Whether a record of this kind gives its name to a workload.
+pub(crate) fn gives_name_to_workload(kind: &str) -> bool {
+    kind == KIND_ENDPOINT || WITH_COMMAND.contains(&kind)
+}
 
 /// Whether each project has its own names of this kind.
 pub(crate) fn is_per_project(kind: &str) -> bool {

@@ -52,6 +52,7 @@ impl Rights {
             | Command::AllWorkers
             | Command::Queue
             | Command::Cost { .. }
+            | Command::StoredRuns { .. }
             | Command::Whoami => whole(Action::Enter),
             Command::Seal { .. } if self.roles.values().any(|role| *role >= Role::Member) => {
                 whole(Action::Enter)
@@ -84,12 +85,29 @@ impl Rights {
                     |missing| names::find(records, KIND_COMMAND, name).map_err(|_| missing);
                 names::find(records, KIND_JOB, name).or_else(command)
             }),
+            Command::Adopt(_) | Command::QueueAdopted { .. } => {
+                self.allow_adoption()?;
+                self.create(records)
+            }
             Command::Log(log) => self.log(records, log),
             Command::Experiment(edit) => match &edit.id {
                 Some(id) => self.change_or_create(records, KIND_EXPERIMENT, id),
                 None => self.create(records),
             },
             _ => whole(Action::Administer),
+        }
+    }
+
+    /// Decides about adopting a run. The users of another cluster are not those of this one, even with the same names.
+    ///
+    /// # Errors
+    /// If the caller is no administrator.
+    pub fn allow_adoption(&self) -> Result<(), Denied> {
+        match self.is_administrator {
+            true => Ok(()),
+            false => Err(Denied::because(
+                "only an administrator can adopt a run of another cluster: ask one to resume it",
+            )),
         }
     }
 

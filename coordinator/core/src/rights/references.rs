@@ -126,10 +126,16 @@ pub(crate) fn confine(records: &Records, project: &str, kind: &str, task: &mut T
     {
         input.insert("project".to_owned(), json!(project));
     }
-    // A run outlives its pipeline, whose name another project may have by now.
-    if [LOOK_UP.work, KEEP.work].contains(&task.work) && project != DEFAULT_PROJECT {
-        let since = removed::read(records, Project::NAME, project).map_or(0, |it| it.ms);
-        task.input["part"] = json!(format!("projects/{project}.{since}/"));
+    if [LOOK_UP.work, KEEP.work].contains(&task.work) {
+        let mut subfolder = crate::ownership::cache_subfolder(records);
+        // A run outlives its pipeline, whose name another project may have by now.
+        if project != DEFAULT_PROJECT {
+            let since = removed::read(records, Project::NAME, project).map_or(0, |it| it.ms);
+            subfolder.push_str(&format!("projects/{project}.{since}/"));
+        }
+        if !subfolder.is_empty() {
+            task.input["part"] = json!(subfolder);
+        }
     }
     // The tasks of the other kinds work for the cluster itself.
     if !are_on(records) || team::has_kind(kind) {

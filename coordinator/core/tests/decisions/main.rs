@@ -7,6 +7,7 @@ mod generic;
 mod golden;
 mod large;
 mod load;
+mod shared_store;
 mod simulation;
 mod support;
 mod trace;

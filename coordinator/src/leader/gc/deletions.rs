@@ -117,7 +117,7 @@ impl GarbageCollector {
                     let _turn = shared.deletions.turn(&folder).await;
                     let is_used = is_late && shared.exists(&owner).await?
                         || is_model && shared.is_of_a_model(&folder).await?;
-                    if is_used { Ok(()) } else { delete_folder(&shared.store, &folder).await }
+                    if is_used { Ok(()) } else { delete_folder(&shared, &folder).await }
                 };
                 // The reason is logged.
                 is_done &= retry(&what, &shared.closing, delete).await.is_ok();

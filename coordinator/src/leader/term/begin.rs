@@ -15,6 +15,7 @@ use crate::audit::Appender;
 use crate::leader::epoch::{begin_epoch, tie};
 use crate::leader::leadership::Leadership;
 use crate::leader::secrets::GangSecrets;
+use crate::leader::shared_store::ownership;
 use crate::leader::tasks::Tasks;
 use crate::raft_node::{ProposeError, RaftHandle};
 
@@ -127,6 +128,10 @@ async fn follow_store(
             }
         };
     for transaction in transactions {
+        prepare(&options.raft, records, transaction).await?;
+    }
+    if let Some(ownership) = ownership::determine(store, uri, records).await {
+        let transaction = Transaction { writes: vec![ownership.write()], ..Transaction::default() };
         prepare(&options.raft, records, transaction).await?;
     }
     check_index(options, records).await

@@ -17,6 +17,7 @@ use super::{Term, TermEnded};
 use crate::flight::WantedStacks;
 use crate::leader::adopt::find_unrecorded;
 use crate::leader::hub_tokens;
+use crate::leader::shared_store::ownership;
 use crate::rpc::identity;
 
 /// Whether it starts a replica that must be told the folder of its queue, which needs a name first.
@@ -119,6 +120,19 @@ impl Term {
         }
         handle.send(message);
         Ok(())
+    }
+
+    /// Claims the names that the last decision has asked for. The answers come back as inputs.
+    pub(super) fn start_claims(&mut self) {
+        for name in self.leader.take_claim_requests() {
+            let store = self.options.flight_logs.store.clone();
+            let records = self.options.raft.records();
+            let leadership = self.leadership.clone();
+            tokio::spawn(async move {
+                let is_granted = ownership::claim(&store, &records, &name).await;
+                leadership.answer_claim(name, is_granted).await;
+            });
+        }
     }
 
     /// Ends the sessions of workers whose identity no longer holds. Their tasks are lost when their leases end.

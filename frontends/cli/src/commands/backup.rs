@@ -3,6 +3,7 @@
 mod buckets;
 mod copy;
 mod folder;
+mod foreign;
 mod losses;
 mod moving;
 pub mod restore;

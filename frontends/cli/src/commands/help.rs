@@ -105,7 +105,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Back up",
         everyday: &[],
-        others: "backup backup-schedule restore",
+        others: "backup backup-schedule restore store",
         example: "backup backups/monday",
     },
 ];

@@ -165,7 +165,10 @@ pub(super) async fn store(
     let algorithm = serve::read_descriptor(&json)?.algorithm;
     let bar = output::progress_bar("copying to the store");
     bar.set_length(weights.metadata().or_internal(gone)?.len());
-    let store = Store::open(section, &section.uri)?.for_project(&client.store_prefix().await?);
+    let rights = client.whoami().await?;
+    let store = Store::open(section, &section.uri)?
+        .for_project(&rights.store_prefix)
+        .for_cluster(&rights.cluster_tag);
     let fact =
         import_weights(&store, name, None, json.into(), &weights, &|sent| bar.inc(sent)).await;
     bar.finish_and_clear();
@@ -181,7 +184,8 @@ pub(super) async fn store_files(
     let mut tree = Tree::of_folder(folder)?;
     tree.identify(folder, "").await?;
     let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
-    let key = keys::imported_model(&format!("{}{sha256}", client.store_prefix().await?));
+    let rights = client.whoami().await?;
+    let key = keys::imported_content(&rights.store_prefix, &rights.cluster_tag, &sha256);
     let fact = store::import_model(&store, folder, key).await?;
     Ok(ModelFact { sha256, ..fact })
 }

@@ -4,10 +4,12 @@ use std::path::Path;
 
 use api::records::JobStatus;
 use api::spec::command::CommandSpec;
+use client::ClusterClient;
 pub use requests::library::{algorithm, named, of, schemas, workload};
 use serde_json::json;
 
 use super::run::{self, Started};
+use super::stored::launch::Launcher;
 use super::{cost, results};
 use crate::args::{Global, Submit};
 use crate::context::{Access, load_config};
@@ -20,24 +22,31 @@ use crate::{context, output};
 /// `cluster submit`.
 pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Result<()> {
     let (name, mut signals) = (spec.name.as_str(), Signals::new()?);
-    let watch = async |client, signals: &mut Signals| {
-        let started = Started::submit(&client, spec).await?;
-        let status = run::follow(global, &client, &started, signals, false).await?;
-        Ok(status.unwrap_or_else(|error| output::end_unread(&error)))
+    let watch = async |access: Access, client: ClusterClient, signals: &mut Signals| {
+        let launcher = Launcher { global, access: &access, client: &client };
+        let launched = launcher.launch(spec.clone().into(), args.resume, Some(signals)).await?;
+        let Some(launched) = launched else { return Ok(None) };
+        let status = run::follow(global, &client, &Started::of(&launched), signals, false).await?;
+        Ok::<_, CliError>(Some(status.unwrap_or_else(|error| output::end_unread(&error))))
     };
     if args.local {
-        let dir = global.dir.clone().unwrap_or_else(|| context::free_run_folder(name));
+        let dir = context::local_run_folder(global, name, args.resume);
         let config = load_config(global)?;
         let options = EmbeddedOptions::local(global, dir.clone(), config, spec.ranks.max());
-        let work = async |_, client, signals: &mut Signals| watch(client, signals).await;
-        let status = Embedded::run(options, &mut signals, work).await?;
+        let Some(status) = Embedded::run(options, &mut signals, watch).await? else {
+            return Ok(());
+        };
         return conclude(global, name, &status, Some(&dir)).await;
     }
-    let client = Access::find(global)?.0.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     if args.follow {
-        return conclude(global, name, &watch(client, &mut signals).await?, None).await;
+        let Some(status) = watch(access, client, &mut signals).await? else { return Ok(()) };
+        return conclude(global, name, &status, None).await;
     }
-    client.submit(spec).await?;
+    let launcher = Launcher { global, access: &access, client: &client };
+    if launcher.launch(spec.clone().into(), args.resume, Some(&mut signals)).await?.is_none() {
+        return Ok(());
+    }
     let text = format!("submitted job `{name}`; `cluster logs {name} -f` shows its progress");
     output::result(global, &json!({ "job": name, "state": "queued", "data": null }), &text);
     Ok(())

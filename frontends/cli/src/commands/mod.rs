@@ -70,6 +70,7 @@ pub mod spelling;
 mod spending;
 mod starter;
 mod stop;
+mod stored;
 mod submit;
 mod table;
 mod tag;
@@ -179,7 +180,7 @@ pub enum Command {
     /// Estimate the memory and time of a job on some GPUs, and recommend how to divide it among them.
     Plan(args::Plan),
     /// Run any command on the cluster, print its output and return its exit code.
-    Run(args::Run),
+    Run(args::RunOnce),
     /// Build a Dockerfile on a worker, and keep the image in the cluster.
     Build(Box<build::Build>),
     /// Prepare a table with the steps of a flow.toml: clean, join, encode, scale and split it.
@@ -224,7 +225,7 @@ pub enum Command {
     Flight(args::Flight),
     /// Stop a job, an endpoint, a command or anything else. A job saves a checkpoint first.
     Stop(stop::Stop),
-    /// Continue a stopped or failed job or command from its last checkpoint, or train a finished job further.
+    /// Continue a stopped or failed job or command from its last checkpoint, also one of a lost cluster, or train a finished job further.
     Resume(args::Resume),
     /// Show, add or remove the tags of a job, a model or anything else.
     Tag(tag::Tag),
@@ -365,6 +366,9 @@ pub enum Command {
     BackupSchedule(backup::schedule::Schedule),
     /// Make a new cluster from a backup, or check a backup.
     Restore(backup::restore::Restore),
+    /// List the runs that other clusters have left in the store, or delete a dead cluster's objects.
+    #[command(subcommand)]
+    Store(stored::StoreCommand),
     /// Run one coordinator, with --config; or list, add, remove or replace the coordinators of a running cluster.
     Coordinator(args::CoordinatorArgs),
     /// Run one worker; needs --config.
@@ -427,21 +431,6 @@ pub async fn run(cli: Cli) -> Result<()> {
         // Commands that need the cluster report its errors.
         let _ = crate::context::Access::find(global);
     }
-    let starts_work = matches!(
-        cli.command,
-        Command::Submit(_)
-            | Command::Train(_)
-            | Command::Run(_)
-            | Command::Tune(_)
-            | Command::Flow(_)
-            | Command::Pipeline(_)
-    );
-    if starts_work && std::env::var_os(api::protocol::environment::APART_VARIABLE).is_some() {
-        eprintln!(
-            "warning: except as their data, jobs do not see what this run has written to its working folder until it \
-             ends; if they need that, give its search, schedule or trigger --shared-folder"
-        );
-    }
     match cli.command {
         Command::Train(args) => train::train(global, &args).await,
         Command::Example(args) => example::example(global, &args),
@@ -452,7 +441,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Submit(args) => submit::submit(global, &args).await,
         Command::Plan(args) => plan::show(global, &args).await,
         Command::Resume(args) => submit::resume(global, &args).await,
-        Command::Run(args) => run::run(global, &args).await,
+        Command::Run(args) => run::run(global, &args.run, args.resume).await,
         Command::Build(args) => build::build(global, &args).await,
         Command::Docker(words) => build::docker::run(global, words).await,
         Command::Flow(command) => flow::execute(global, command).await,
@@ -534,6 +523,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Launch(args) => launch::launch(global, &args),
         Command::Backup(args) => backup::backup(global, &args).await,
         Command::BackupSchedule(command) => backup::schedule::execute(global, command).await,
+        Command::Store(command) => stored::execute(global, command).await,
         Command::Restore(args) => backup::restore::restore(global, &args).await,
         Command::Coordinator(args) => match args.command {
             Some(command) => members::execute(global, command).await,

@@ -7,6 +7,7 @@ mod local;
 mod meaning;
 mod parts;
 pub(super) mod queued;
+mod store_address;
 
 use std::io::{IsTerminal, Read};
 use std::net::Ipv4Addr;

@@ -28,40 +28,66 @@ use self::spec::spec;
 pub(super) use self::spec::{active_shell, encrypt, shell};
 pub use self::spec::{tag, variable};
 use super::source;
+use super::stored::adopt::Launched;
+use super::stored::launch::Launcher;
 use crate::args::{Global, Run, StartOnHost};
-use crate::context::{Access, free_run_folder, load_config};
+use crate::context::{Access, load_config, local_run_folder};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// Runs the program. Exits with the exit code of the process that failed first.
-pub async fn run(global: &Global, args: &Run) -> Result<()> {
+pub async fn run(global: &Global, args: &Run, resume: bool) -> Result<()> {
+    if resume && args.name.is_none() {
+        return Err(CliError::usage(
+            "--resume finds a run by its name: add --name NAME, or `name` in [run]",
+        ));
+    }
     let (mut spec, secrets) = read(args)?;
     let mut signals = Signals::new()?;
-    let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
+    let dir = local_run_folder(global, spec.name.as_str(), resume);
+    let launch = async |access: &Access,
+                        client: &ClusterClient,
+                        spec: CommandSpec,
+                        signals: &mut Signals| {
+        let launcher = Launcher { global, access, client };
+        match args.name {
+            Some(_) => launcher.launch(spec.into(), resume, Some(signals)).await,
+            // No earlier run has a random name.
+            None => launcher.submit(&spec.into()).await.map(Some),
+        }
+    };
     let status = if args.local {
         spec.shell = shell(args);
         let config = load_config(global)?;
         let slots = args.ranks.max().saturating_add(args.spares);
         let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
-        let work = async |access: Access, client, signals: &mut Signals| {
+        let work = async |access: Access, client: ClusterClient, signals: &mut Signals| {
             let spec = CommandSpec { secrets: encrypt(&access, &secrets).await?, ..spec.clone() };
-            follow(global, &client, &Started::submit(&client, &spec).await?, signals, false).await
+            let Some(launched) = launch(&access, &client, spec, signals).await? else {
+                return Ok(None);
+            };
+            follow(global, &client, &Started::of(&launched), signals, false).await.map(Some)
         };
-        Embedded::run(options, &mut signals, work).await?
+        let Some(status) = Embedded::run(options, &mut signals, work).await? else { return Ok(()) };
+        status
     } else {
         let (access, store, client) = Access::connected(global).await?;
         let spec = for_cluster(global, args, (spec.clone(), secrets), &access, &store).await?;
+        let Some(launched) = launch(&access, &client, spec, &mut signals).await? else {
+            return Ok(());
+        };
         if args.detach {
-            let submitted = client.submit(&spec).await?;
-            output::result(global, &submitted, submitted.id.as_str());
+            output::result(global, &launched.record, launched.record.id.as_str());
             return Ok(());
         }
         let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
-        let started = Started::submit(&client, &spec).await?;
-        follow(global, &client, &started, &mut signals, can_continue).await?
+        follow(global, &client, &Started::of(&launched), &mut signals, can_continue).await?
     };
+    // The next --resume reads the success from this folder, so it is kept as if --dir had named it.
+    let global =
+        &Global { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
     conclude(global, &spec.name, Some(&dir).filter(|_| args.local), status)
 }
 
@@ -169,7 +195,10 @@ pub fn exec() -> ExitCode {
             let error = plan.exec(&channels);
             not_started(&error, error.exit_code())
         }
-        Err(error) => not_started(&error, 1),
+        Err(error) => {
+            plan.report_setup_failure();
+            not_started(&error, 1)
+        }
     }
 }
 
@@ -210,6 +239,16 @@ impl Started {
     pub(super) async fn submit(client: &ClusterClient, spec: &CommandSpec) -> Result<Self> {
         let id = format!("@{}", client.submit(spec).await?.id);
         Ok(Self { name: spec.name.clone(), id, is_alone: spec.ranks.max() == 1, known: 0 })
+    }
+
+    pub(super) fn of(launched: &Launched) -> Self {
+        let record = &launched.record;
+        Self {
+            name: record.name.clone(),
+            id: format!("@{}", record.id),
+            is_alone: matches!(&record.spec, Spec::Command(spec) if spec.ranks.max() == 1),
+            known: launched.last_old_generation.0,
+        }
     }
 
     /// The id of its record.

@@ -121,7 +121,7 @@ pub async fn execute(global: &Global, command: ScheduleCommand) -> Result<()> {
     }
     match command {
         ScheduleCommand::Submit { job, experiment, param, name, when } => {
-            let args = Submit { job, experiment, local: false, follow: false };
+            let args = Submit { job, experiment, local: false, follow: false, resume: false };
             create(global, name, template::of_file(global, &args, &param).await?, when).await?;
             if !global.json && super::pipeline::is_file(&args.job.path) {
                 let file = output::cell(&args.job.path.to_string_lossy());

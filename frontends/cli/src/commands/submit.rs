@@ -10,13 +10,17 @@ use client::ClusterClient;
 use crate::args::{Global, Resume, Submit};
 use crate::commands::check::needs;
 use crate::commands::job_file::{CHECKED_BYTES_MAX, read_job};
+use crate::commands::stored::adopt::Launched;
+use crate::commands::stored::launch::Launcher;
+use crate::commands::stored::resume::from_store;
 use crate::commands::{cost, data, endpoints, jobs, library, registry, run, table, transform};
-use crate::context::{Access, free_run_folder, load_config};
+use crate::context::{Access, free_run_folder, load_config, local_run_folder};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::follow::{follow, outcome};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
+use crate::waiting::announce;
 
 /// With --local, reading more than this twice would take longer than starting the job.
 const CHECKED_LOCAL_BYTES_MAX: u64 = 512 << 10;
@@ -27,26 +31,38 @@ const STOP_INTERVAL: Duration = Duration::from_millis(50);
 /// `cluster submit`.
 pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     let global = &Global { is_local: args.local, ..global.clone() };
+    let refuse_resume = |found: &str| match args.resume {
+        true => Err(CliError::usage(format!(
+            "--resume is for jobs and commands, and this file has {found}: leave it out"
+        ))),
+        false => Ok(()),
+    };
     if let Some(flow) = super::flow::of_file(args) {
+        refuse_resume("a flow")?;
         return super::flow::start(global, &flow).await;
     }
     if super::pipeline::is_file(&args.job.path) {
+        refuse_resume("a pipeline")?;
         return super::pipeline::submit(global, args).await;
     }
     if let Some(search) = super::tune::of_file(args)? {
+        refuse_resume("a search")?;
         return super::tune::tune(global, &search).await;
     }
     if let Some(batch) = transform::of_file(args)? {
+        refuse_resume("a transform")?;
         return transform::transform(global, &batch).await;
     }
     if let Some(trigger) = super::trigger::of_file(args)? {
+        refuse_resume("a trigger")?;
         return super::trigger::create(global, &trigger).await;
     }
     if let Some(run) = run::of_file(args)? {
-        return run::run(global, &run).await;
+        return run::run(global, &run, args.resume).await;
     }
     for command in ["register", "deploy"] {
         let Some((origin, keys)) = table::in_file(args, command)? else { continue };
+        refuse_resume(&format!("[{command}]"))?;
         return match command {
             _ if args.local => {
                 Err(CliError::usage(format!("[{command}] needs a cluster, not --local")))
@@ -67,13 +83,17 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     let found = data::read(&spec, (args.local || args.follow).then_some(limit))?;
     if args.local {
         needs::admit(&spec).await?;
-        let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
+        let dir = local_run_folder(global, spec.name.as_str(), args.resume);
         let slots = spec.resources.ranks.max().saturating_add(spec.recovery.spares);
-        return run_local(global, dir, slots, What::Submit(&spec)).await;
+        return run_local(global, dir, slots, What::Submit { spec: &spec, resume: args.resume })
+            .await;
     }
     let (access, _, client) = Access::connected(global).await?;
     let name = spec.name.as_str();
-    client.submit(&spec).await?;
+    let launcher = Launcher { global, access: &access, client: &client };
+    let Some(launched) = launcher.launch(spec.clone().into(), args.resume, None).await? else {
+        return Ok(());
+    };
     if args.follow {
         let status = follow(&client, name, global.json).await?;
         return conclude(global, name, &status, &access).await;
@@ -84,9 +104,10 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
             format!("the ranks will check the data; `cluster job {name}` shows the result\n")
         }
     };
-    let document = serde_json::json!({ "job": name, "state": "queued", "data": found });
-    let text =
-        format!("{reports}submitted job `{name}`; `cluster follow {name}` shows its progress");
+    let verb = if launched.is_resumed { "continuing" } else { "submitted" };
+    let state = if launched.is_resumed { launched.record.status.phase } else { Phase::Queued };
+    let document = serde_json::json!({ "job": name, "state": state, "data": found });
+    let text = format!("{reports}{verb} job `{name}`; `cluster follow {name}` shows its progress");
     output::result(global, &document, &text);
     Ok(())
 }
@@ -95,15 +116,13 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
 pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
     let name = args.name.as_str();
     if args.local {
-        let dir = global.dir.clone().ok_or_else(|| {
-            CliError::usage("`cluster resume --local` needs --dir with the folder of the first run")
-        })?;
-        // Fails if no cluster has ever run in this folder.
-        Access::read(&dir)?;
-        let what = What::Resume(name, &args.overrides);
-        return run_local(global, dir, api::job::LANES_MAX, what).await;
+        let dir = folder_to_resume_in(global, name)?;
+        return run_local(global, dir, api::job::LANES_MAX, What::Resume(args)).await;
     }
     let (access, _, client) = Access::connected(global).await?;
+    if let Some(adopted) = Box::pin(from_store(global, &access, &client, args)).await? {
+        return follow_adopted(global, &access, &client, args, &adopted).await;
+    }
     if args.attach {
         return attach(global, &client, name).await;
     }
@@ -120,13 +139,57 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
         Some(found) => transform::resume(&client, found).await?,
         None => resume_changed(&client, name, &args.overrides).await?,
     }
+    report_resumed(global, &access, &client, name, args.follow).await
+}
+
+/// The folder of a local resume. It can be new if the store is elsewhere.
+fn folder_to_resume_in(global: &Global, name: &str) -> Result<PathBuf> {
+    let config = global.config.as_deref().map(crate::context::read_config).transpose()?;
+    if config.is_some_and(|config| !config.store.uri.is_empty()) {
+        let name: api::Name = name.trim_start_matches('@').parse()?;
+        return Ok(global.dir.clone().unwrap_or_else(|| free_run_folder(name.as_str())));
+    }
+    let dir = global.dir.clone().ok_or_else(|| {
+        CliError::usage("`cluster resume --local` needs --dir with the folder of the first run")
+    })?;
+    // Fails if no cluster has ever run in this folder.
+    Access::read(&dir)?;
+    Ok(dir)
+}
+
+async fn follow_adopted(
+    global: &Global,
+    access: &Access,
+    client: &ClusterClient,
+    args: &Resume,
+    adopted: &Launched,
+) -> Result<()> {
+    let name = &adopted.record.name;
+    let client = &client.in_project(adopted.record.project());
+    if !args.attach {
+        return report_resumed(global, access, client, name.as_str(), args.follow).await;
+    }
+    let ended =
+        run::follow(global, client, &run::Started::of(adopted), &mut Signals::new()?, false)
+            .await?;
+    run::conclude(global, name, None, ended)
+}
+
+/// Says that a job or command is queued again, or follows it to its end.
+async fn report_resumed(
+    global: &Global,
+    access: &Access,
+    client: &ClusterClient,
+    name: &str,
+    follows: bool,
+) -> Result<()> {
     let is_job = super::named::if_any(client.job(name).await)?.is_some();
-    if args.follow {
-        let status = follow(&client, name, global.json).await?;
+    if follows {
+        let status = follow(client, name, global.json).await?;
         if !is_job {
             return outcome(name, &status);
         }
-        return conclude(global, name, &status, &access).await;
+        return conclude(global, name, &status, access).await;
     }
     let document = serde_json::json!({ "job": name, "state": "queued" });
     output::result(global, &document, &format!("`{name}` is queued again"));
@@ -149,43 +212,60 @@ async fn attach(global: &Global, client: &ClusterClient, name: &str) -> Result<(
 /// The job of a local run.
 #[derive(Clone, Copy)]
 enum What<'a> {
-    Submit(&'a JobSpec),
-    /// A job of an earlier run, by its name, and the values to change.
-    Resume(&'a str, &'a [String]),
+    Submit {
+        spec: &'a JobSpec,
+        resume: bool,
+    },
+    /// A job of an earlier run.
+    Resume(&'a Resume),
 }
 
 /// Runs a job until it ends, on its own cluster in `dir`.
 async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) -> Result<()> {
-    let name = match what {
-        What::Submit(spec) => spec.name.as_str(),
-        What::Resume(name, _) => name,
-    };
     let config = load_config(global)?;
     let mut signals = Signals::new()?;
     let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
     let command = Embedded::run(options, &mut signals, async |access, client, signals| {
-        match what {
-            What::Submit(spec) => drop(client.submit(spec).await?),
-            What::Resume(_, overrides) => {
-                let found = jobs::find(&client, name, |_| true).await?;
-                match changed(&client, name, overrides).await? {
+        let mut is_new = false;
+        let name = &match what {
+            What::Submit { spec, resume } => {
+                let launcher = Launcher { global, access: &access, client: &client };
+                let launched = launcher.launch(spec.clone().into(), resume, Some(signals)).await?;
+                let Some(launched) = launched else { return Ok(None) };
+                is_new = !launched.is_resumed;
+                spec.name.to_string()
+            }
+            What::Resume(args) => {
+                let adopting = Box::pin(from_store(global, &access, &client, args));
+                let adopted = signals.or_exit(adopting).await?;
+                let name =
+                    adopted.as_ref().map_or(args.name.clone(), |it| it.record.name.to_string());
+                let overrides = if adopted.is_some() { &[] } else { &args.overrides[..] };
+
+                let found = jobs::find(&client, &name, |_| true).await?;
+                match changed(&client, &name, overrides).await? {
                     // Only its result is printed.
                     None if found.status.phase == Phase::Succeeded => {}
                     spec => needs::admit(spec.as_ref().unwrap_or(&found.spec)).await?,
                 }
-                resume_unless_done(&client, name, overrides).await?;
+                if adopted.is_none() {
+                    resume_unless_done(&client, &name, overrides).await?;
+                }
                 if let Some(started) = run::Started::again(&found) {
+                    let started = adopted.as_ref().map_or(started, run::Started::of);
                     let ended = run::follow(global, &client, &started, signals, false).await?;
                     return Ok(Some((found.name, ended)));
                 }
+                name
             }
-        }
+        };
         if !global.json {
             eprintln!("running job `{name}` in `{}`", dir.display());
         }
         let status = follow_or_stop(global, &client, name, signals).await?;
         // Bad data give the same error as a check before the job, and the name stays free.
-        if let What::Submit(spec) = what
+        if let What::Submit { spec, .. } = what
+            && is_new
             && status.phase == Phase::Failed
             && status.data.is_empty()
             && let Err(error) = data::read(spec, Some(CHECKED_BYTES_MAX))
@@ -236,12 +316,16 @@ async fn resume_unless_done(
     overrides: &[String],
 ) -> Result<()> {
     let phase = async || Ok::<_, CliError>(jobs::find(client, name, |_| true).await?.status.phase);
-    let mut now = phase().await?;
     // It was told to stop, and the process ended before it had stopped.
-    while now == Phase::Stopping {
-        tokio::time::sleep(STOP_INTERVAL).await;
-        now = phase().await?;
-    }
+    let stopped = async {
+        loop {
+            match phase().await {
+                Ok(Phase::Stopping) => tokio::time::sleep(STOP_INTERVAL).await,
+                other => return other,
+            }
+        }
+    };
+    let now = announce("the job to stop", stopped).await?;
     if !overrides.is_empty() || now.is_terminal() && now != Phase::Succeeded {
         resume_changed(client, name, overrides).await?;
     }

@@ -74,6 +74,7 @@ impl ClusterClient {
     /// only as a minimum or maximum.
     pub async fn put_metrics(&self, values: &[(Metric, u64, f64, f64)]) -> Result<()> {
         let (mut runs, project) = (BTreeMap::<_, Vec<LoggedPoint>>::new(), self.project().await?);
+        let mut run_ids = BTreeMap::new();
         for (metric, time_ms, value, count) in values {
             metric.check().map_err(ClientError::Invalid)?;
             if metric.owner() != Owner::User {
@@ -87,7 +88,11 @@ impl ClusterClient {
                     "found {count} samples of {value} for {metric}: expected finite numbers, and no negative count"
                 )));
             }
-            let points = runs.entry((metric.run_id(&project), &metric.namespace)).or_default();
+            if !run_ids.contains_key(&metric.namespace) {
+                run_ids.insert(&metric.namespace, self.namespace_run(metric, &project).await?);
+            }
+            let run_id = run_ids[&metric.namespace].clone();
+            let points = runs.entry((run_id, &metric.namespace)).or_default();
             let own = point(curve_of(metric), *time_ms, *value);
             // First, so that no reader sees the value without it.
             if *count != 1.0 {
@@ -108,6 +113,20 @@ impl ClusterClient {
             }
         }
         Ok(())
+    }
+
+    /// The id of the run with the values of a metric's namespace. It begins with the cluster's tag, so that clusters on one
+    /// store do not mix their values, unless the run is older than the tag.
+    async fn namespace_run(&self, metric: &Metric, project: &str) -> Result<String> {
+        let untagged = metric.run_id(project);
+        let tag = self.whoami().await?.cluster_tag;
+        if tag.is_empty() {
+            return Ok(untagged);
+        }
+        match self.run(&format!("@{untagged}")).await {
+            Err(ClientError::NotFound(_)) => Ok(format!("{tag}{}", &untagged[tag.len()..])),
+            found => found.map(|_| untagged),
+        }
     }
 
     async fn create_namespace(&self, run: &str, namespace: &str) -> Result<()> {
@@ -152,7 +171,7 @@ impl ClusterClient {
     pub(super) async fn read_custom(&self, metric: &Metric, to: &mut Periods) -> Result<()> {
         let name = curve_of(&Metric { unit: None, ..metric.clone() });
         let selection = Selection {
-            runs: vec![format!("@{}", metric.run_id(&self.project().await?))],
+            runs: vec![format!("@{}", self.namespace_run(metric, &self.project().await?).await?)],
             kind: Some(KIND_RUN.into()),
             keeps_steps: true,
             ..to.selection(vec![format!("{name}[*"), format!("{name}{COUNTS}"), name])

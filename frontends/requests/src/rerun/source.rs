@@ -32,7 +32,7 @@ pub struct Restored {
 
 /// Changes the source of a command if that is necessary. `original`: an id. `git`: that of the original, which becomes that
 /// of the rerun. `is_here`: whether the workers run on this machine.
-pub(super) async fn restore(
+pub async fn restore(
     client: &ClusterClient,
     spec: &mut CommandSpec,
     original: &str,

@@ -45,7 +45,8 @@ pub(super) fn find(
         let measured = run.summaries.iter().map(|summary| summary.label.generation.0);
         let known: BTreeSet<u64> =
             tasks.iter().map(|task| task.generation.0).chain(measured).collect();
-        let ended = 1..status.generation.0.saturating_add(status.gang.is_empty().into());
+        let first = status.adopted_generation.next().0;
+        let ended = first..status.generation.0.saturating_add(status.gang.is_empty().into());
         let empty = ended.filter(|generation| !known.contains(generation));
         let reason = "the store has no points of this generation";
         let gap = |generation| Gap { generation, reason: reason.into(), ..Gap::default() };

@@ -14,6 +14,7 @@ use crate::decision::Refusal;
 use crate::kinds::Hooks;
 use crate::kinds::task::TaskType;
 use crate::kinds::{KINDS, Kind, Plan, RecordOf, Row, View};
+use crate::ownership::Ownership;
 use crate::records::{Belongs, Records};
 use crate::text::{clip, quoted};
 
@@ -81,13 +82,16 @@ pub struct Leftovers {
     pub project: String,
     /// The new name of its folder among those of the projects. No project can have it.
     pub folder: String,
+    /// The cluster's place in its store, where other clusters may have a project of this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ownership: Option<Ownership>,
 }
 
 impl Leftovers {
     /// Those of a project.
     pub fn of(record: &RecordOf<Project>) -> Self {
         let folder = format!("{}.removed-{}", record.id, record.created_ms);
-        Self { project: record.id.clone(), folder }
+        Self { project: record.id.clone(), folder, ownership: None }
     }
 }
 
@@ -131,7 +135,9 @@ fn set_aside(record: &mut RecordOf<Project>, view: &View<'_>) -> Plan {
             Plan { wake: Some(view.now.plus(SET_ASIDE_PAUSE_MS)), ..held }
         }
         None => {
-            Plan { tasks: vec![SET_ASIDE.task(SET_ASIDE.work, &Leftovers::of(record))], ..held }
+            let ownership = Ownership::of(view.records());
+            let leftovers = Leftovers { ownership, ..Leftovers::of(record) };
+            Plan { tasks: vec![SET_ASIDE.task(SET_ASIDE.work, &leftovers)], ..held }
         }
     }
 }
@@ -156,6 +162,12 @@ fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
 }
 
 impl Project {
+    /// Whether a project of this name was removed, and there is no new one.
+    pub fn is_removed(records: &Records, name: &str) -> bool {
+        records.get_live(Self::NAME, name).is_none()
+            && removed::read(records, Self::NAME, name).is_some()
+    }
+
     /// Why a project with this record cannot be removed.
     pub fn not_empty(name: &str, kind: &str, id: &str) -> Refusal {
         Refusal::Conflict(format!(

@@ -184,7 +184,7 @@ impl Shell {
         Step { is_tick: false, decision, outcome: Some(Outcome::Committed), workloads }
     }
 
-    fn commit(&mut self, transaction: Transaction) -> Step {
+    pub fn commit(&mut self, transaction: Transaction) -> Step {
         let workloads = self.apply(&transaction);
         let decision = Decision { transaction: Some(transaction), ..Decision::default() };
         Step { is_tick: false, decision, outcome: Some(Outcome::Committed), workloads }

@@ -24,7 +24,7 @@ use store::signing::token_id;
 use tokio::net::TcpStream;
 
 use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw};
-use super::moving;
+use super::{foreign, moving};
 use crate::args::Global;
 use crate::certificates::make_private_folder;
 use crate::commands::team::address_of;
@@ -131,6 +131,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     }
     let moved = Move::between(&manifest.store_uri, &config.store_uri());
     let mut skipped = present.clone();
+    skipped.extend(foreign::keys_to_skip(&objects, &manifest, &records, &present).await?);
     // A leader may have marked the emptied store anew, and then no later backup would count as whole.
     if let Some(mark) = Base::of(&records).map(|base| base.mark_key()) {
         skipped.retain(|key| !key.starts_with(&mark));
@@ -150,7 +151,8 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         moves.extend(earlier);
     }
     for moved in &moves {
-        coordinator::rewrite_objects(moved, &store, || Store::open(&config.store, &uri)).await?;
+        coordinator::rewrite_objects(moved, &records, &store, || Store::open(&config.store, &uri))
+            .await?;
     }
     let place = place_to_close(&config, &records, &args.backup)?;
     for warning in moved::restore(&mut records, &uri, &moves, place.as_deref()) {
@@ -377,7 +379,7 @@ async fn copy(
     Ok(())
 }
 
-/// Two clusters with one store would delete each other's objects.
+/// A restored cluster owns the objects of the former one, so each would delete what the other needs.
 async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> Result<()> {
     if config.store_uri() != manifest.store_uri {
         return Ok(());

@@ -23,6 +23,7 @@ use serve::{DESCRIPTOR_FILE, ModelFiles};
 use store::{Store, Tree};
 
 use super::folder::{self, is_path, refuse_foreign};
+use super::store_address::StoreAddress;
 use crate::args::Global;
 use crate::commands::import::published;
 use crate::commands::{catalogue, named};
@@ -116,6 +117,9 @@ pub(in crate::commands) async fn ready(
 ) -> Result<ModelRecord> {
     if let Some((address, task)) = catalogue::model(global, text).await? {
         return Ok(model::flat(&published::in_cluster(global, client, address, task).await?));
+    }
+    if let Some(address) = StoreAddress::parse(text) {
+        return Ok(model::flat(&Box::pin(address.import(global, client)).await?));
     }
     let version = match find(client, text).await? {
         Found::Published(address) => {

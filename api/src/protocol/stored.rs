@@ -1,0 +1,137 @@
+//! Runs as the store describes them, and the messages with which another cluster finds and adopts them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Generation, Name, Step};
+use crate::provenance::Provenance;
+use crate::records::{CheckpointFact, Phase};
+use crate::spec::Spec;
+use crate::spec::model::ModelFact;
+use crate::tracking::Dataset;
+
+/// The tag of an adopted run. Its value is the id of the run that it continues.
+pub const ADOPTED_FROM_TAG: &str = "adopted-from";
+
+/// Everything besides its files that a cluster needs to continue a job or command.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct StoredRun {
+    /// The format of this document.
+    pub format: u32,
+    /// The mark of the cluster that owns the run.
+    pub cluster: String,
+    /// The store to which the addresses in this document belong.
+    pub store_uri: String,
+    /// The id under which its files are stored.
+    pub id: Name,
+    /// Its name within its project.
+    pub name: Name,
+    /// Its project.
+    pub project: String,
+    /// The user who submitted it.
+    pub user: String,
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+    /// How it ended. `Running` stands for every phase before the end.
+    pub state: Phase,
+    /// Milliseconds since the Unix epoch.
+    pub submitted_ms: u64,
+    /// Its specification, without secrets.
+    pub spec: Spec,
+    /// The names of the secrets that must be given again.
+    pub secrets: BTreeSet<String>,
+    /// Its last generation.
+    pub generation: Generation,
+    /// Complete checkpoints from this generation on count, even if `checkpoints` lacks them.
+    pub oldest_open_generation: Generation,
+    /// The committed checkpoints, oldest first.
+    pub checkpoints: Vec<CheckpointFact>,
+    /// The numeric fingerprint of its ranks.
+    pub fingerprint: Option<String>,
+    /// Its code and packages.
+    pub provenance: Provenance,
+    /// The digests of its data channels.
+    pub datasets: Vec<Dataset>,
+    /// The finished model.
+    pub model: Option<ModelFact>,
+    /// The names of the secret variables with which the model would have been served.
+    pub model_secrets: BTreeSet<String>,
+}
+
+impl StoredRun {
+    /// The format that this release writes and reads.
+    pub const FORMAT: u32 = 1;
+
+    /// The step of the last committed checkpoint.
+    pub fn step(&self) -> Option<Step> {
+        self.checkpoints.last().map(|checkpoint| checkpoint.step)
+    }
+}
+
+/// Selects stored runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RunFilter {
+    /// Every run.
+    All,
+    /// The runs with this name.
+    Name(Name),
+    /// The run with this id.
+    Id(Name),
+}
+
+/// The runs in the store of which this cluster has no record.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StoredRuns {
+    /// The runs, newest first.
+    pub runs: Vec<StoredRun>,
+    /// The number of older runs that were not read.
+    pub omitted: usize,
+    /// An error message for each description that cannot be read.
+    pub unreadable: Vec<String>,
+    /// Whether the store has files under the requested name from a release that described no runs.
+    pub has_undescribed_files: bool,
+}
+
+/// Asks the leader to adopt a stored run. The client repeats the request until the adoption is done.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AdoptRequest {
+    /// A random token, which is the same in all repetitions.
+    pub token: String,
+    /// The name of the stored run.
+    pub name: Name,
+    /// The id of the stored run.
+    pub id: Name,
+    /// The specification with which it continues, with its secrets.
+    pub spec: Spec,
+}
+
+/// How far an adoption has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "stage", rename_all = "kebab-case")]
+pub enum AdoptProgress {
+    /// The leader reads the run's description.
+    Reading,
+    /// The leader watches the heartbeat of the run's cluster.
+    Watching,
+    /// The leader copies the checkpoint and the saved files.
+    Copying {
+        /// Bytes copied so far.
+        bytes: u64,
+        /// Bytes to copy.
+        total: u64,
+    },
+    /// The run is queued.
+    Done {
+        /// Its id in this cluster.
+        id: Name,
+        /// The last generation before the adoption.
+        generation: Generation,
+        /// The step of the checkpoint from which it continues.
+        step: Option<Step>,
+        /// Warnings, such as of a damaged checkpoint.
+        warnings: Vec<String>,
+    },
+}

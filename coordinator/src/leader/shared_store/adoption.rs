@@ -1,0 +1,224 @@
+//! Adopts a run of another cluster: checks that its owner is dead, copies its state to a new id, and queues it.
+//!
+//! The original is only read, so nothing is lost if its cluster comes back. The client repeats its request to see the
+//! progress. A new leader begins the adoption again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::caller::Caller;
+use api::protocol::command::Command;
+use api::protocol::events::CheckpointFact;
+use api::protocol::stored::{ADOPTED_FROM_TAG, AdoptProgress, AdoptRequest, StoredRun};
+use api::{Generation, Name, Spec, lock};
+use checkpoint::{copy_checkpoint, find_complete};
+use coordinator_core::moved::Base;
+use coordinator_core::ownership::{adopted_id, tag_of_mark};
+use coordinator_core::{Records, stored_run};
+use store::ownership::{self, Heartbeat};
+use store::{Store, StoreError, Tree, keys};
+use tonic::{Code, Status};
+use tracing::warn;
+
+use super::progress::Progress;
+use super::search;
+use crate::leader::leadership::Leadership;
+
+/// One adoption.
+pub(crate) struct Adoption {
+    pub(crate) store: Store,
+    pub(crate) records: Arc<Records>,
+    pub(crate) leadership: Leadership,
+    pub(crate) caller: Caller,
+    pub(crate) request_id: String,
+    pub(crate) request: AdoptRequest,
+}
+
+impl Adoption {
+    /// Starts the adoption unless it is under way, and returns its progress.
+    pub(crate) fn poll(self) -> Result<AdoptProgress, Status> {
+        let adoptions = Arc::clone(&self.leadership.adoptions);
+        let mut known = lock(&adoptions.by_request_id);
+        if let Some(progress) = known.get(&self.request_id) {
+            return progress.borrow().clone();
+        }
+
+        let progress = Progress::new(Ok(AdoptProgress::Reading));
+        known.insert(self.request_id.clone(), progress.clone());
+        let term_end = self.leadership.over.clone();
+        tokio::spawn(term_end.run_until_cancelled_owned(async move {
+            let result = self.run(&progress).await;
+            progress.send_modify(|state| *state = result);
+        }));
+        Ok(AdoptProgress::Reading)
+    }
+
+    async fn run(&self, progress: &Progress) -> Result<AdoptProgress, Status> {
+        let base = Base::of(&self.records).ok_or_else(|| self.refuse("the cluster is stopped"))?;
+        let key = keys::run_description(&self.request.name, &self.request.id);
+        let original = search::read(&self.store, &key, &base.uri).await;
+        let original = original.map_err(|error| self.refuse(error))?;
+        if let Some(id) = self.adopted_by_former_leader() {
+            let step = original.step();
+            let generation = original.generation;
+            return Ok(AdoptProgress::Done { id, generation, step, warnings: Vec::new() });
+        }
+        self.check_spec(&original)?;
+
+        if !original.state.is_terminal() && original.cluster != base.mark {
+            progress.send_modify(|state| *state = Ok(AdoptProgress::Watching));
+            self.check_owner_is_dead(&original).await?;
+        }
+
+        let id = self.choose_id(&base.mark).await.map_err(|error| self.refuse(error))?;
+        let result = self.copy_and_queue(original, &id, progress).await;
+        // After `Unavailable`, the record may have been committed all the same.
+        if result.as_ref().is_err_and(|status| status.code() != Code::Unavailable)
+            && let Err(error) = self.store.delete_below(&keys::workload(&id), |_| false).await
+        {
+            warn!(%error, "cannot delete the unused copy `{id}`");
+        }
+        result
+    }
+
+    fn refuse(&self, cause: impl std::fmt::Display) -> Status {
+        Status::failed_precondition(format!("cannot resume `{}`: {cause}", self.request.name))
+    }
+
+    fn adopted_by_former_leader(&self) -> Option<Name> {
+        let record = self.records.subject(&self.request_id)?;
+        record.id.parse().ok().filter(|_| record.kind == self.request.spec.kind())
+    }
+
+    fn check_spec(&self, original: &StoredRun) -> Result<(), Status> {
+        let kind = original.spec.kind();
+        if self.request.spec.kind() != kind {
+            return Err(self.refuse(format!("the stored run is a {kind}")));
+        }
+        if let Spec::Job(job) = &self.request.spec
+            && let Some((limit, step)) = job.stop.max_steps.zip(original.step())
+            && limit < step.0
+        {
+            let cause =
+                format!("it has trained {} steps already, and stop.max_steps is {limit}", step.0);
+            return Err(self.refuse(cause));
+        }
+        Ok(())
+    }
+
+    async fn check_owner_is_dead(&self, original: &StoredRun) -> Result<(), Status> {
+        let is_alive = Heartbeat::is_beating(&self.store, &original.cluster).await;
+        if is_alive.map_err(|error| self.refuse(error))? {
+            return Err(self.refuse(format!(
+                "another cluster ({}) is still training it: stop it there first, or use another name",
+                tag_of_mark(&original.cluster)
+            )));
+        }
+        Ok(())
+    }
+
+    async fn choose_id(&self, mark: &str) -> Result<Name, StoreError> {
+        loop {
+            let number = {
+                let mut last = lock(&self.leadership.adoptions.last_number);
+                *last = self.records.applied().max(*last + 1);
+                *last
+            };
+            let id = adopted_id(&self.request.name, mark, number);
+            // A former leader may have begun a copy with this id.
+            if !ownership::has_files(&self.store, &id).await? {
+                return Ok(id);
+            }
+        }
+    }
+
+    async fn copy_and_queue(
+        &self,
+        mut run: StoredRun,
+        id: &Name,
+        progress: &Progress,
+    ) -> Result<AdoptProgress, Status> {
+        let copied = copy_state(&self.store, &mut run, id, progress).await;
+        let warnings = copied.map_err(|error| self.refuse(error))?;
+
+        run.tags.insert(ADOPTED_FROM_TAG.to_owned(), run.id.to_string());
+        run.id = id.clone();
+        run.spec = self.request.spec.clone();
+        let done = AdoptProgress::Done {
+            id: id.clone(),
+            generation: run.generation,
+            step: run.step(),
+            warnings,
+        };
+
+        let command = Command::QueueAdopted { run: Box::new(run) };
+        self.leadership.request(self.caller.clone(), command, self.request_id.clone()).await?;
+        Ok(done)
+    }
+}
+
+/// The checkpoints from which a run can continue, oldest first. Its description may lack the last ones.
+async fn usable_checkpoints(
+    store: &Store,
+    run: &StoredRun,
+) -> Result<Vec<CheckpointFact>, StoreError> {
+    let mut by_step = BTreeMap::new();
+    for found in find_complete(store, &run.id, None).await? {
+        if found.generation >= run.oldest_open_generation && Some(found.step) > run.step() {
+            by_step.insert(found.step, found);
+        }
+    }
+    Ok(run.checkpoints.iter().cloned().chain(by_step.into_values()).collect())
+}
+
+/// Copies the checkpoints and saved files of a run to `id`, and makes `run` name the copies. Returns warnings.
+async fn copy_state(
+    store: &Store,
+    run: &mut StoredRun,
+    id: &Name,
+    progress: &Progress,
+) -> Result<Vec<String>, StoreError> {
+    let checkpoints = usable_checkpoints(store, run).await?;
+    let files = Tree::of_saved(store, &run.id).await?;
+    let wanted = if stored_run::keeps_old_checkpoints(&run.spec) { checkpoints.len() } else { 1 };
+
+    let checkpoint_bytes: u64 = checkpoints.iter().rev().take(wanted).map(|it| it.bytes).sum();
+    let total = checkpoint_bytes + files.bytes();
+    progress.send_modify(|state| *state = Ok(AdoptProgress::Copying { bytes: 0, total }));
+    let count_bytes = |more: u64| {
+        progress.send_modify(|state| {
+            if let Ok(AdoptProgress::Copying { bytes, .. }) = state {
+                *bytes += more;
+            }
+        });
+    };
+
+    let mut warnings = Vec::new();
+    let mut first_damage = None;
+    run.checkpoints.clear();
+    for checkpoint in checkpoints.iter().rev() {
+        if run.checkpoints.len() == wanted {
+            break;
+        }
+        match copy_checkpoint(store, checkpoint, id, &count_bytes).await {
+            Ok(copy) => run.checkpoints.insert(0, copy),
+            Err(error @ (StoreError::Corrupt { .. } | StoreError::NotFound { .. })) => {
+                warnings
+                    .push(format!("skipped the checkpoint at step {}: {error}", checkpoint.step.0));
+                first_damage.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
+        run.generation = run.generation.max(checkpoint.generation);
+    }
+    // A run that had checkpoints never starts from the beginning.
+    if let Some(error) = first_damage.filter(|_| run.checkpoints.is_empty()) {
+        return Err(error);
+    }
+
+    if !files.entries.is_empty() {
+        run.generation = run.generation.max(Generation(1));
+        files.copy_saved(store, id, run.generation, &count_bytes).await?;
+    }
+    Ok(warnings)
+}

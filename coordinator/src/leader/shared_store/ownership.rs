@@ -1,0 +1,103 @@
+//! Asks the store what this cluster owns. `coordinator_core::ownership` has the rules.
+
+use std::time::Duration;
+
+use api::Name;
+use api::records::KIND_NAME;
+use coordinator_core::Records;
+use coordinator_core::moved::Base;
+use coordinator_core::ownership::Ownership;
+use store::{Store, StoreError, ownership};
+use tracing::warn;
+
+use crate::leader::attempts::in_time;
+
+/// Longest wait for the store when a cluster first uses it.
+const JOIN_WAIT: Duration = Duration::from_secs(20);
+/// Longest wait for a claim. The workload then gets a numbered id.
+pub(crate) const CLAIM_WAIT: Duration = Duration::from_secs(5);
+
+/// Finds this cluster's place in a store that is new to it. `None`: the records have it already.
+pub(crate) async fn determine(store: &Store, uri: &str, records: &Records) -> Option<Ownership> {
+    let known = Ownership::of(records);
+    if known.as_ref().is_some_and(|known| known.store_uri == uri) {
+        return None;
+    }
+
+    let base = Base::of(records)?;
+    let has_history = records.count(KIND_NAME) > 0
+        || records.count(coordinator_core::kinds::pipeline::KIND_PIPELINE) > 0
+        || !records.head().segments.is_empty();
+    // A cluster that has used its tag cannot have written the objects without one.
+    let has_untagged_history = has_history && known.is_none_or(|known| known.is_first);
+    let has_written_here = has_untagged_history && base.uri == uri.trim_end_matches('/');
+
+    match in_time(JOIN_WAIT, read_from_store(store, uri, &base.mark, has_written_here)).await {
+        Ok(found) => Some(found),
+        Err(error) => {
+            warn!(%error, "cannot tell whether other clusters use the store; assuming that they do");
+            Some(Ownership { mark: base.mark, has_unowned_objects: true, ..Ownership::default() })
+        }
+    }
+}
+
+async fn read_from_store(
+    store: &Store,
+    uri: &str,
+    mark: &str,
+    has_written_here: bool,
+) -> Result<Ownership, StoreError> {
+    let others = ownership::other_clusters(store, mark).await?;
+    let first = ownership::first_cluster(store).await?;
+    let has_unowned_objects = first.is_none()
+        && (!others.is_empty() || (!has_written_here && ownership::has_content(store).await?));
+    let is_first = match first {
+        Some(first) => first == mark,
+        None => !has_unowned_objects && ownership::claim_first(store, mark).await?,
+    };
+
+    if !others.is_empty() || has_unowned_objects {
+        let owners = match others.len() {
+            0 => "a cluster of an earlier release".to_owned(),
+            1 => "another cluster".to_owned(),
+            count => format!("{count} other clusters"),
+        };
+        warn!(
+            "the store `{uri}` has objects of {owners}, which this cluster leaves alone: `cluster store runs` lists \
+             their runs, and `cluster resume NAME` continues one"
+        );
+    }
+    Ok(Ownership {
+        mark: mark.to_owned(),
+        store_uri: uri.to_owned(),
+        is_first,
+        has_unowned_objects,
+    })
+}
+
+/// Claims a name as the id of a new workload. False if it is taken, or if the store does not answer.
+pub(crate) async fn claim(store: &Store, records: &Records, name: &Name) -> bool {
+    let Some(own) = Ownership::of(records) else { return false };
+    let claimed = in_time(CLAIM_WAIT, ownership::claim_id(store, &own.mark, name)).await;
+    claimed.unwrap_or_else(|error| {
+        warn!(%error, "cannot claim `{name}` in the store, so its id gets a number");
+        false
+    })
+}
+
+/// Whether another cluster has claimed the id of one of our workloads, as after a mistake in `store.uri`.
+pub(crate) async fn is_foreign(
+    store: &Store,
+    own: Option<&Ownership>,
+    id: &str,
+) -> Result<bool, StoreError> {
+    let is_numbered = id.rsplit('-').next().is_some_and(|word| word.parse::<u64>().is_ok());
+    let Some(own) = own.filter(|_| !is_numbered) else { return Ok(false) };
+    Ok(ownership::id_owner(store, id).await?.is_some_and(|owner| owner != own.mark))
+}
+
+/// Whether other clusters may need the objects that all share, such as source folders.
+pub(crate) async fn is_shared(store: &Store, own: Option<&Ownership>) -> Result<bool, StoreError> {
+    let Some(own) = own else { return Ok(false) };
+    Ok(own.has_unowned_objects || !ownership::other_clusters(store, &own.mark).await?.is_empty())
+}

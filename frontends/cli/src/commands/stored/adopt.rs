@@ -1,0 +1,103 @@
+//! Has the leader adopt a stored run, and shows the progress.
+
+use std::time::Duration;
+
+use api::protocol::command::Command;
+use api::protocol::stored::{AdoptProgress, AdoptRequest, StoredRun};
+use api::records::Workload;
+use api::spec::command::GIT_SECRET;
+use api::{Generation, Spec};
+use client::ClusterClient;
+use coordinator_core::ownership::tag_of_mark;
+use store::ownership::WATCH_TIME;
+
+use crate::error::{CliError, Result};
+use crate::output;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A job or command that is now queued or running.
+pub struct Launched {
+    /// Its record.
+    pub record: Workload<Spec>,
+    /// The output of generations up to this one is old.
+    pub last_old_generation: Generation,
+    /// Whether it continues an earlier run.
+    pub is_resumed: bool,
+}
+
+/// Continues a stored run with `spec`.
+pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Result<Launched> {
+    check_secrets(run, &spec)?;
+    let kind = spec.kind();
+    let request =
+        AdoptRequest { token: store::nonce(), name: run.name.clone(), id: run.id.clone(), spec };
+    let command = Command::Adopt(Box::new(request));
+
+    let name = &run.name;
+    let owner = tag_of_mark(&run.cluster);
+    let mut has_announced_watch = false;
+    let mut progress_bar = None;
+    loop {
+        match client.execute(&command).await? {
+            AdoptProgress::Watching if !has_announced_watch => {
+                has_announced_watch = true;
+                let seconds = WATCH_TIME.as_secs();
+                eprintln!(
+                    "waiting {seconds} s for a heartbeat of cluster {owner}, which has trained `{name}`"
+                );
+            }
+            AdoptProgress::Reading | AdoptProgress::Watching => {}
+            AdoptProgress::Copying { bytes, total } => {
+                let bar = progress_bar.get_or_insert_with(|| {
+                    eprintln!("copying {} of checkpoints and saved files", output::bytes(total));
+                    output::progress_bar("copying")
+                });
+                bar.set_length(total.max(bytes));
+                bar.set_position(bytes);
+            }
+            AdoptProgress::Done { id, generation, step, warnings } => {
+                progress_bar.iter().for_each(|bar| bar.finish_and_clear());
+                warnings.iter().for_each(|warning| eprintln!("warning: {}", output::cell(warning)));
+                let start = match (step, &run.spec) {
+                    (Some(step), _) => format!("it continues at step {}", step.0),
+                    (None, Spec::Job(_)) => "it has no checkpoint, and starts at step 0".to_owned(),
+                    (None, _) => "it continues with the files that it has saved".to_owned(),
+                };
+                eprintln!("adopted `{name}` from cluster {owner} as `{id}`: {start}");
+
+                let record = client.workload(kind, &format!("@{id}")).await?;
+                return Ok(Launched { record, last_old_generation: generation, is_resumed: true });
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Names the secrets that the stored run had and `spec` lacks.
+fn check_secrets(run: &StoredRun, spec: &Spec) -> Result<()> {
+    let Spec::Command(command) = spec else { return Ok(()) };
+    let is_given = |name: &String| {
+        command.secrets.contains_key(name) || command.environment.contains_key(name)
+    };
+    let missing = run.secrets.iter().filter(|name| !is_given(name));
+    if missing.clone().any(|name| name.starts_with(GIT_SECRET)) {
+        let text = format!(
+            "`{}` needs git's credentials for its packages, which are never stored",
+            run.name
+        );
+        return Err(CliError::usage(text)
+            .with_hint("repeat its `cluster run` with --resume where git has them"));
+    }
+    let options: Vec<String> = missing
+        .map(|name| format!("--secret {}", shlex::try_quote(name).unwrap_or_default()))
+        .collect();
+    if options.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::usage(format!(
+        "`{}` needs secrets, which are never stored: give them again with {}",
+        run.name,
+        output::cell(&options.join(" "))
+    )))
+}

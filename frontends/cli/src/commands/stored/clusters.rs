@@ -1,0 +1,248 @@
+//! `cluster store clusters` and `cluster store delete`. Like a backup, they need the token and direct access to the store.
+
+use std::collections::BTreeSet;
+
+use api::protocol::command::{Command, Recorded};
+use api::protocol::stored::StoredRun;
+use api::records::{KIND_JOB, Phase, Workload};
+use api::spec::command::KIND_COMMAND;
+use api::{ExitClass, Spec};
+use clap::Args;
+use client::ClusterClient;
+use coordinator_core::kinds::model;
+use coordinator_core::ownership::{Ownership, has_tag, tag_of_mark};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use serde_json::json;
+use store::ownership::{self, Heartbeat, IDLE_INTERVAL};
+use store::{Store, StoreError, keys};
+
+use crate::args::Global;
+use crate::context::Access;
+use crate::error::{CliError, Result};
+use crate::output;
+use crate::waiting::announce;
+
+/// A cluster counts as gone after it has missed this many idle heartbeats.
+const MISSED_IDLE_HEARTBEATS: u32 = 3;
+const READS_AT_ONCE: usize = 32;
+/// The folders that have objects of several clusters.
+const SHARED_FOLDERS: [&str; 4] = ["jobs", "imported", "pipelines", keys::RUNS];
+
+/// Arguments of `cluster store delete`.
+#[derive(Debug, Args)]
+pub struct Delete {
+    /// The cluster, as `cluster store clusters` names it.
+    cluster: String,
+    /// Really delete. Without this, the command only says what it would delete.
+    #[arg(long)]
+    yes: bool,
+    /// Also if the cluster was alive a few minutes ago or has no heartbeat, and may still be running.
+    #[arg(long, requires = "yes")]
+    force: bool,
+}
+
+/// Another cluster that has used the store.
+#[derive(Serialize)]
+struct OtherCluster {
+    cluster: String,
+    mark: String,
+    heartbeat: Option<Heartbeat>,
+}
+
+async fn open(global: &Global) -> Result<(Store, ClusterClient)> {
+    let (access, section, client) = Access::connected(global).await?;
+    access.cluster_token()?;
+    Ok((Store::open(&section, &section.uri)?, client))
+}
+
+async fn other_clusters(store: &Store, client: &ClusterClient) -> Result<Vec<OtherCluster>> {
+    let list = Command::List { kind: Ownership::KIND.to_owned(), id_prefix: String::new() };
+    let own: Vec<Recorded<Ownership>> = client.execute(&list).await?;
+    let own = own
+        .first()
+        .ok_or_else(|| CliError::usage("the leader runs an earlier release: upgrade it"))?;
+
+    let mut others = Vec::new();
+    for mark in ownership::other_clusters(store, &own.record.mark).await? {
+        let heartbeat = Heartbeat::read(store, &mark).await?;
+        others.push(OtherCluster { cluster: tag_of_mark(&mark).to_owned(), mark, heartbeat });
+    }
+    Ok(others)
+}
+
+pub(super) async fn list(global: &Global) -> Result<()> {
+    let (store, client) = open(global).await?;
+    let others = other_clusters(&store, &client).await?;
+    let row = |other: &OtherCluster| {
+        let heartbeat = match &other.heartbeat {
+            Some(beat) if beat.is_busy => {
+                format!("{}, with unfinished runs", output::ago(beat.time_ms))
+            }
+            Some(beat) => format!("{}, idle", output::ago(beat.time_ms)),
+            None => "none (an earlier release)".to_owned(),
+        };
+        vec![other.cluster.clone(), heartbeat]
+    };
+    output::list(
+        global,
+        &others,
+        &["cluster", "last heartbeat"],
+        row,
+        "no other cluster has used the store",
+    );
+    Ok(())
+}
+
+pub(super) async fn delete(global: &Global, args: &Delete) -> Result<()> {
+    let (store, client) = open(global).await?;
+    let others = other_clusters(&store, &client).await?;
+    let is_meant =
+        |other: &&OtherCluster| args.cluster == other.cluster || args.cluster == other.mark;
+    let other = others.iter().find(is_meant).ok_or_else(|| {
+        let text = format!("no other cluster `{}` has used the store", output::cell(&args.cluster));
+        CliError::new(ExitClass::NotFound, text).with_hint("`cluster store clusters` lists them")
+    })?;
+
+    let objects = announce("the list of its runs", OwnedObjects::find(&store, other)).await?;
+    check_unused(&client, &objects).await?;
+    if other.heartbeat.is_none() {
+        eprintln!(
+            "note: its release has not recorded which runs it owns, so these stay in `jobs/`"
+        );
+    }
+    if args.yes {
+        check_dead(&store, other, args.force).await?;
+        announce("the deletion", objects.delete(&store)).await?;
+        ownership::forget_cluster(&store, &other.mark).await?;
+    }
+
+    let document = json!({ "cluster": other.cluster, "ids": objects.ids, "deleted": args.yes });
+    let ids: Vec<&str> = objects.ids.iter().map(String::as_str).collect();
+    let what = format!(
+        "the images and runs of cluster {}, with their models ({})",
+        other.cluster,
+        ids.join(", ")
+    );
+    let text =
+        if args.yes { format!("deleted {what}") } else { format!("--yes would delete {what}") };
+    output::result(global, &document, &output::cell(&text));
+    Ok(())
+}
+
+async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<()> {
+    let refuse = |why: String| {
+        Err(CliError::new(ExitClass::Conflict, format!("cluster {} {why}", other.cluster)))
+    };
+    let silence_ms = (IDLE_INTERVAL * MISSED_IDLE_HEARTBEATS).as_millis() as u64;
+    let advice = "so it may still be running: add --force if you know that it is gone";
+
+    // The heartbeat may have changed while the runs were listed.
+    let heartbeat = Heartbeat::read(store, &other.mark).await?;
+    if !force {
+        match &heartbeat {
+            Some(beat) if api::now_ms().saturating_sub(beat.time_ms) > silence_ms => {}
+            Some(beat) => {
+                return refuse(format!("was alive {}, {advice}", output::ago(beat.time_ms)));
+            }
+            None => return refuse(format!("writes no heartbeat, {advice}")),
+        }
+    }
+    if heartbeat.is_some_and(|beat| beat.is_busy)
+        && announce("a heartbeat of the cluster", Heartbeat::is_beating(store, &other.mark)).await?
+    {
+        return refuse("is still running: shut it down first".to_owned());
+    }
+    Ok(())
+}
+
+/// Refuses while an unfinished run of this cluster reads one of the objects, such as the model that it fine-tunes.
+async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<()> {
+    let store_uri = client.whoami().await?.store_uri;
+    let store_prefix = format!("{}/", store_uri.trim_end_matches('/'));
+    let is_deleted =
+        |uri: &&String| uri.strip_prefix(&store_prefix).is_some_and(|key| objects.contains(key));
+
+    for kind in [KIND_JOB, KIND_COMMAND] {
+        let runs: Vec<Workload<Spec>> = client.records(kind, Vec::new()).await?;
+        // Clusters of earlier releases have used the same ids.
+        if let Some(run) = runs.iter().find(|run| objects.ids.contains(run.id.as_str())) {
+            let text = format!(
+                "both clusters have a run in `jobs/{}`: `cluster delete` it here first",
+                run.id
+            );
+            return Err(CliError::new(ExitClass::Conflict, text));
+        }
+        for run in runs.iter().filter(|run| run.status.phase != Phase::Succeeded) {
+            if let Some(uri) = super::data::channels(&run.spec).values().find(is_deleted) {
+                let text =
+                    format!("`{}` still needs `{uri}`: let it finish, or delete it first", run.id);
+                return Err(CliError::new(ExitClass::Conflict, output::cell(&text)));
+            }
+        }
+    }
+
+    let versions = client.models(None).await?;
+    if let Some(version) = versions.iter().find(|it| objects.contains(&model::flat(it).fact.key)) {
+        let text =
+            format!("model `{}` has its files among these objects: delete it first", version.id);
+        return Err(CliError::new(ExitClass::Conflict, text));
+    }
+    Ok(())
+}
+
+/// The objects that are known to belong to one cluster.
+struct OwnedObjects {
+    tag: String,
+    /// The ids that it has claimed or described.
+    ids: BTreeSet<String>,
+    /// The folders that it has for itself.
+    folders: Vec<String>,
+}
+
+impl OwnedObjects {
+    async fn find(store: &Store, owner: &OtherCluster) -> Result<Self> {
+        let own_claim = async |id: String| {
+            let claimant = ownership::id_owner(store, &id).await?;
+            Ok::<_, StoreError>((claimant.as_ref() == Some(&owner.mark)).then_some(id))
+        };
+        let claims = stream::iter(ownership::claimed_ids(store).await?).map(own_claim);
+        let claimed: Vec<_> = claims.buffered(READS_AT_ONCE).try_collect().await?;
+
+        let own_run = async |object: store::ObjectInfo| {
+            let run = serde_json::from_slice::<StoredRun>(&store.get(&object.key).await?).ok();
+            Ok::<_, StoreError>(
+                run.filter(|run| run.cluster == owner.mark).map(|run| run.id.to_string()),
+            )
+        };
+        let runs = stream::iter(store.list(keys::RUNS).await?).map(own_run);
+        let described: Vec<_> = runs.buffered(READS_AT_ONCE).try_collect().await?;
+
+        // A damaged heartbeat must not name a folder that all clusters use.
+        let is_private = |folder: &String| matches!(folder.split_once('/'), Some(("journal" | "queues" | "records", name)) if !name.is_empty());
+        let named = owner.heartbeat.iter().flat_map(|beat| beat.folders.clone());
+        Ok(Self {
+            tag: owner.cluster.clone(),
+            ids: claimed.into_iter().chain(described).flatten().collect(),
+            folders: named.filter(is_private).chain([keys::images(&owner.mark)]).collect(),
+        })
+    }
+
+    fn contains(&self, key: &str) -> bool {
+        keys::workload_id(key).is_some_and(|id| self.ids.contains(id)) || has_tag(key, &self.tag)
+    }
+
+    /// Descriptions go last, so that a repeated command still finds the runs.
+    async fn delete(&self, store: &Store) -> Result<()> {
+        for folder in &self.folders {
+            store.delete_below(folder, |_| false).await?;
+        }
+        for folder in SHARED_FOLDERS {
+            store.delete_below(folder, |key| !self.contains(key)).await?;
+        }
+        for id in self.ids.iter().filter_map(|id| id.parse().ok()) {
+            store.remove_empty_folders(&keys::workload(&id));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! Finds the stored run that a user means.
+
+use api::ExitClass;
+use api::protocol::command::Command;
+use api::protocol::stored::{RunFilter, StoredRun, StoredRuns};
+use api::records::Phase;
+use client::ClusterClient;
+use coordinator_core::stored_run;
+
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// Most runs that a message names.
+const NAMED_MAX: usize = 5;
+
+/// Asks the leader for the runs of other clusters.
+pub async fn search(client: &ClusterClient, filter: RunFilter) -> Result<StoredRuns> {
+    Ok(client.execute(&Command::StoredRuns { filter }).await?)
+}
+
+/// The runs that a name or id can mean. A damaged description is an error, because it may be that of the wanted run.
+pub async fn candidates(client: &ClusterClient, filter: RunFilter) -> Result<Vec<StoredRun>> {
+    let found = search(client, filter.clone()).await?;
+    if let Some(problem) = found.unreadable.first() {
+        return Err(CliError::new(ExitClass::Corrupt, output::cell(problem)).with_hint(
+            "restore or delete this object, or choose another run with `cluster resume @ID`",
+        ));
+    }
+    if let RunFilter::Name(name) = filter
+        && found.has_undescribed_files
+    {
+        eprintln!(
+            "note: the store has `jobs/{name}` from an earlier release, which stays as it is; only its own cluster or \
+             a backup can continue it"
+        );
+    }
+    Ok(stored_run::candidates(found.runs))
+}
+
+/// The only one of the candidates, if there is any.
+pub fn require_unique(mut runs: Vec<StoredRun>) -> Result<Option<StoredRun>> {
+    let [first, _, ..] = &runs[..] else { return Ok(runs.pop()) };
+    let describe = |run: &StoredRun| {
+        format!("@{} ({}, submitted {})", run.id, summary(run), output::ago(run.submitted_ms))
+    };
+    let described: Vec<String> = runs.iter().take(NAMED_MAX).map(describe).collect();
+    let text = format!(
+        "the store has {} runs named `{}`: {}; choose one with `cluster resume @ID`",
+        runs.len(),
+        first.name,
+        described.join(", ")
+    );
+    Err(CliError::new(ExitClass::Conflict, text))
+}
+
+/// The state for users. The store cannot say whether an unfinished run is still running.
+pub fn state_label(run: &StoredRun) -> String {
+    if run.state.is_terminal() { run.state.to_string() } else { "unfinished".to_owned() }
+}
+
+/// Such as "unfinished at step 200".
+pub fn summary(run: &StoredRun) -> String {
+    match run.step() {
+        Some(step) => format!("{} at step {}", state_label(run), step.0),
+        None => state_label(run),
+    }
+}
+
+/// The address of the finished model, for `cluster deploy`.
+pub fn model_address(run: &StoredRun) -> Option<String> {
+    let model = run.model.as_ref().filter(|_| run.state == Phase::Succeeded)?;
+    Some(format!("{}/{}", run.store_uri, model.key))
+}

@@ -1,0 +1,177 @@
+//! `cluster resume` for a run that only the store has.
+
+use api::job::Ranks;
+use api::protocol::stored::{RunFilter, StoredRun};
+use api::records::{DEFAULT_PROJECT, JobStatus, KIND_JOB, Phase};
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::{ExitClass, Spec};
+use client::{ClientError, ClusterClient, Optional};
+use coordinator_core::kinds::team::Project;
+
+use super::adopt::{Launched, adopt};
+use super::{data, lookup};
+use crate::args::{Global, Resume};
+use crate::commands::{run, source};
+use crate::context::Access;
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// Adopts the run that `args` name. `None`: this cluster has such a run itself, or the store has none.
+pub async fn from_store(
+    global: &Global,
+    access: &Access,
+    client: &ClusterClient,
+    args: &Resume,
+) -> Result<Option<Launched>> {
+    if has_record(client, &args.name).await {
+        if !args.secret.is_empty() || args.ranks.is_some() {
+            let text = format!(
+                "--secret and --ranks are for runs of other clusters, and `{}` is one of this cluster",
+                args.name
+            );
+            return Err(CliError::usage(text).with_hint("`cluster run --resume` can change both"));
+        }
+        return Ok(None);
+    }
+    let Some(run) = find(client, &args.name).await? else { return Ok(None) };
+    check_resumable(&run, args)?;
+    // The leader would refuse, too, but only after the run's code was read.
+    client
+        .whoami()
+        .await?
+        .allow_adoption()
+        .map_err(|denied| CliError::new(ExitClass::Denied, denied.message))?;
+
+    let access = &in_project_of(&run, global, access, client).await?;
+    let client = &access.connect().await?;
+    let spec = match &run.spec {
+        Spec::Job(job) if !args.overrides.is_empty() => job.changed(&args.overrides)?.into(),
+        Spec::Command(command) => {
+            let mut command = command.clone();
+            command.ranks = args.ranks.map_or(command.ranks, Ranks::Fixed);
+            let secrets = args.secret.iter().map(|text| run::secret(text));
+            command.secrets = run::encrypt(access, &secrets.collect::<Result<Vec<_>>>()?).await?;
+            restore_code(global, access, client, &run, &mut command).await?;
+            command.into()
+        }
+        spec => spec.clone(),
+    };
+
+    // The ranks of a job refuse changed training data themselves.
+    for change in data::changes(&run.spec, &run.datasets, &spec, &access.store()?).await {
+        eprintln!("warning: {}", output::cell(&change));
+    }
+    adopt(client, &run, spec).await.map(Some)
+}
+
+/// Whether the leader has an answer other than "not found". Resuming the record then reports any error.
+async fn has_record(client: &ClusterClient, name: &str) -> bool {
+    for kind in [KIND_JOB, KIND_COMMAND] {
+        if !matches!(client.workload(kind, name).await, Err(ClientError::NotFound(_))) {
+            return true;
+        }
+    }
+    false
+}
+
+async fn find(client: &ClusterClient, text: &str) -> Result<Option<StoredRun>> {
+    let Ok(name) = text.trim_start_matches('@').parse::<api::Name>() else { return Ok(None) };
+    let mut runs = Vec::new();
+    if !text.starts_with('@') {
+        runs = lookup::candidates(client, RunFilter::Name(name.clone())).await?;
+    }
+    let may_be_id = text.starts_with('@') || text.ends_with(|last: char| last.is_ascii_digit());
+    if runs.is_empty() && may_be_id {
+        runs = lookup::candidates(client, RunFilter::Id(name)).await?;
+    }
+
+    let chosen_project = &client.caller().project;
+    if runs.iter().any(|run| run.project == *chosen_project) {
+        runs.retain(|run| run.project == *chosen_project);
+    }
+    lookup::require_unique(runs)
+}
+
+fn check_resumable(run: &StoredRun, args: &Resume) -> Result<()> {
+    let name = &run.name;
+    let is_job = matches!(run.spec, Spec::Job(_));
+    if is_job && (args.attach || args.ranks.is_some() || !args.secret.is_empty()) {
+        let text =
+            format!("--attach, --ranks and --secret are for commands, and `{name}` is a job");
+        return Err(CliError::usage(text).with_hint("use --follow and --set resources.ranks=N"));
+    }
+    if !is_job && !args.overrides.is_empty() {
+        let text = format!("--set is for jobs, and `{name}` is a command");
+        return Err(CliError::usage(text).with_hint("--ranks changes the number of its processes"));
+    }
+
+    let trains_further = args.overrides.iter().any(|text| text.trim().starts_with("stop."));
+    if run.state == Phase::Succeeded && !trains_further {
+        let mut text = format!("`{name}` has already succeeded on another cluster");
+        if let Some(address) = lookup::model_address(run) {
+            text.push_str(&format!(
+                ": `cluster deploy {}` serves its model",
+                output::cell(&address)
+            ));
+        }
+        return Err(CliError::new(ExitClass::Conflict, text));
+    }
+    Ok(())
+}
+
+/// The access for the project that gets the run: the one of --project, or else the one that had it.
+async fn in_project_of(
+    run: &StoredRun,
+    global: &Global,
+    access: &Access,
+    client: &ClusterClient,
+) -> Result<Access> {
+    if global.project.is_some() || run.project == DEFAULT_PROJECT {
+        return Ok(access.clone());
+    }
+    if client.record::<Project>(&run.project).await.optional()?.is_some() {
+        return Ok(Access { project: run.project.clone(), ..access.clone() });
+    }
+    if client.whoami().await?.are_roles_on {
+        return Err(CliError::usage(format!(
+            "`{}` belongs to project `{}`, which this cluster lacks: create it, or choose another one with --project",
+            run.name,
+            output::cell(&run.project)
+        )));
+    }
+    Ok(access.clone())
+}
+
+/// Gives a command the code with which it has run, as for a rerun.
+async fn restore_code(
+    global: &Global,
+    access: &Access,
+    client: &ClusterClient,
+    run: &StoredRun,
+    command: &mut CommandSpec,
+) -> Result<()> {
+    let section = access.store()?;
+    let status = JobStatus { provenance: run.provenance.clone(), ..JobStatus::default() };
+    let mut git = run.provenance.git.clone();
+    let id = run.id.as_str();
+    let restored = requests::rerun::restore_source(
+        client,
+        command,
+        id,
+        &status,
+        &mut git,
+        access.is_here(),
+        &section,
+    )
+    .await?;
+    restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", output::cell(warning)));
+
+    // The command has run on the machine that submitted it. Other hosts have neither its folder nor its search paths.
+    if !access.is_here() && !command.shell.is_empty() {
+        command.shell.clear();
+        if let Some(folder) = command.folder.as_ref().filter(|_| command.source.is_none()) {
+            command.source = Some(source::send(global, folder, None, access, &section).await?);
+        }
+    }
+    Ok(())
+}
