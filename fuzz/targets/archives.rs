@@ -9,9 +9,45 @@ extern crate self as store;
 
 #[path = "../../worker/src/exec"]
 mod exec {
-    mod cache;
     mod image;
     mod subprocess;
+
+    /// Every input is unpacked anew, and nothing waits for the disk.
+    mod cache {
+        use std::path::{Path, PathBuf};
+
+        use super::ExecError;
+
+        type Make<'a> = &'a dyn Fn(&Path) -> Result<(), ExecError>;
+
+        #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+        pub struct HostCache(pub PathBuf);
+
+        pub struct Recipe<'a> {
+            pub is_usable: &'a dyn Fn(&Path) -> bool,
+            pub is_fresh: bool,
+            make: Make<'a>,
+        }
+
+        impl<'a> Recipe<'a> {
+            pub fn new(make: Make<'a>) -> Self {
+                Self { is_usable: &|_| true, is_fresh: false, make }
+            }
+        }
+
+        impl HostCache {
+            pub fn hold(&self, name: &str, recipe: &Recipe) -> Result<PathBuf, ExecError> {
+                let folder = self.0.join(name);
+                (recipe.make)(&folder)?;
+                assert!((recipe.is_usable)(&folder));
+                Ok(folder)
+            }
+
+            pub fn with_room<T>(&self, write: impl Fn() -> T) -> T {
+                write()
+            }
+        }
+    }
 
     /// An image in a file needs none.
     mod registry {
@@ -107,10 +143,6 @@ impl Tree {
     }
 }
 
-fn keep_open(_: &fs::File) -> io::Result<()> {
-    Ok(())
-}
-
 // A finding must not reach the files of the host.
 cohort_fuzz::fuzz!(read, {
     chroot(".").unwrap();
@@ -157,9 +189,9 @@ fn unpack_image(parts: impl Iterator<Item = (String, Vec<u8>)>) {
     }
     stays_inside(&image.into_inner().unwrap(), || {
         if let Some(files) = exec::unpack(FILE, FOLDER) {
-            // Its folder and its lock; in the folder the files, the description and a mark.
+            // Only its folder, with the files and the description.
             let count = |folder: &Path| fs::read_dir(folder).unwrap().count();
-            assert_eq!((count(FOLDER.as_ref()), count(files.parent().unwrap())), (2, 3));
+            assert_eq!((count(FOLDER.as_ref()), count(files.parent().unwrap())), (1, 2));
         }
     });
 }

@@ -41,11 +41,18 @@ def copy(other: Path, source: Path) -> bool:
     return False
 
 
+def is_sealed(mark: Path) -> bool:
+    """An environment with an empty mark was not flushed to the disk, so its bytecode may be cut off."""
+    with contextlib.suppress(OSError):
+        return mark.stat().st_size > 0
+    return False
+
+
 def main(environment: Path) -> None:
     # A rerun replaces packages, and bytecode cannot tell files of the same size and second apart.
     for former in list(environment.glob("lib/**/__pycache__/*.pyc")):
         former.unlink()
-    others = [it.parent for it in environment.parent.glob("*/complete")]
+    others = [it.parent for it in environment.parent.glob("*/complete") if is_sealed(it)]
     for folder in environment.glob("lib/python*/site-packages/*/"):
         near = [it / folder.relative_to(environment) for it in others]
         near = [it for it in near if it.is_dir()]

@@ -18,7 +18,7 @@ def make(environment: Path, texts: dict[str, str]) -> dict[str, tuple[str, objec
         (environment / PACKAGE / f"{name}.py").write_text(text)
         os.utime(environment / PACKAGE / f"{name}.py", (0, len(environment.name)))
     subprocess.run([sys.executable, "-I", "-S", bytecode.__file__, environment], check=True)
-    (environment / "complete").touch()
+    (environment / "complete").write_text("sealed")
     found = {}
     names: dict[str, object] = {}
     for path in (environment / PACKAGE).glob("__pycache__/*"):

@@ -34,6 +34,7 @@ pub fn of(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
     allowed.extend(tenant.buckets.iter().map(bucket));
     allowed.push(default_uri(store, &format!("projects/{}/", tenant.project)));
     let mut denied: Vec<String> = secrets.iter().map(|path| address(path)).collect();
+    denied.extend(secrets.iter().filter_map(|path| kubernetes_volume(path)).map(|it| address(&it)));
     denied.extend([format!("{}/", store.trim_end_matches('/')), default_uri(store, "projects/")]);
     if tenant.project == DEFAULT_PROJECT {
         allowed.push(default_uri(store, ""));
@@ -147,6 +148,13 @@ pub fn check(reach: &Reach, uri: &str) -> Result<(), StoreError> {
         }
     };
     Err(StoreError::Address(text))
+}
+
+/// The mounted Secret or ConfigMap that contains a file. At each change, the kubelet writes all its files to a new subfolder
+/// and points the link `..data` there, so only the whole volume is a stable place.
+pub fn kubernetes_volume(file: &Path) -> Option<PathBuf> {
+    let real = without_links(file);
+    real.ancestors().find(|folder| folder.join("..data").is_symlink()).map(Path::to_owned)
 }
 
 /// The same path with all links followed. Its end need not exist.

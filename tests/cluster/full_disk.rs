@@ -10,11 +10,11 @@ use crate::common::{
 use serde_json::Value;
 
 /// A small file system. Unmounted when dropped.
-struct SmallDisk(PathBuf);
+pub struct SmallDisk(pub PathBuf);
 
 impl SmallDisk {
     /// `None` with a message if this user may not mount it.
-    fn mount(folder: &Path, bytes: u64) -> Option<Self> {
+    pub fn mount(folder: &Path, bytes: u64) -> Option<Self> {
         std::fs::create_dir_all(folder).expect("made");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]).arg(folder);
@@ -26,7 +26,7 @@ impl SmallDisk {
     }
 
     /// Creates a file that leaves only `left` bytes free.
-    fn fill(&self, left: u64) -> PathBuf {
+    pub fn fill(&self, left: u64) -> PathBuf {
         let path = self.0.join("filler");
         let stat = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
         let free = stat.blocks_available() as u64 * stat.fragment_size() as u64;

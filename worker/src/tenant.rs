@@ -15,6 +15,7 @@ pub(crate) mod jail;
 mod memory;
 pub(crate) mod paths;
 pub(crate) mod private;
+mod secret_folders;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -75,6 +76,14 @@ const INHERITED: [&str; 30] = [
 const INHERITED_PREFIXES: [&str; 7] =
     ["LC_", "CUDA_", "NVIDIA_", "NCCL_", "GLOO_", "ROCR_", "HIP_"];
 
+/// These name the files with the worker's cloud identity, which Kubernetes mounts readable for all. Only our own ranks and
+/// replicas may need them.
+const CLOUD_TOKEN_VARIABLES: [&str; 3] = [
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+    "AZURE_FEDERATED_TOKEN_FILE",
+];
+
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
 const ENDPOINT: &str = "AWS_ENDPOINT_URL";
@@ -120,7 +129,11 @@ impl Tenancy {
         });
         let is_built_in = tenant.is_strict && !matches!(assignment, Assignment::Command(_));
         let built_in = jail.as_ref().filter(|_| is_built_in).map(|it| it.for_built_in(task));
-        let jail = jail.filter(|_| has_program);
+        let mut jail = jail.filter(|_| has_program);
+        if let Some(jail) = jail.as_mut().filter(|_| tenant.is_strict) {
+            let files = CLOUD_TOKEN_VARIABLES.iter().filter_map(std::env::var_os);
+            jail.secrets.extend(files.flat_map(std::path::absolute));
+        }
         // The leader's own address would be lost with the leader.
         let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {

@@ -67,6 +67,14 @@ pub struct WorkerSection {
     /// package index.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packages: Option<PathBuf>,
+    /// Size of this host's caches of packages, images, models and build layers. Unused entries are
+    /// deleted to stay below it. Default: a quarter of their disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cache_size: Option<ByteSize>,
+    /// Hosts from which Hugging Face models may fetch the URLs in requests: names, "*.domain", networks,
+    /// or "public" for all public addresses. Link-local addresses are always refused. Default: all others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub media_hosts: Option<Vec<MediaHost>>,
     /// With `cluster roles on --strict`: the only project that this worker serves. Required if it cannot
     /// confine tasks, for example because it is not root. Default: all.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,6 +100,37 @@ pub struct WorkerSection {
     pub algorithms: Retired,
 }
 
+/// An entry of `worker.media_hosts`. `python/cohort/serving/media.py` applies it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct MediaHost(String);
+
+impl TryFrom<String> for MediaHost {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let is_label = |label: &str| {
+            !label.is_empty()
+                && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+        };
+        let is_name = text.strip_prefix("*.").unwrap_or(&text).split('.').all(is_label);
+
+        let (address, prefix) = text.split_once('/').unwrap_or((&text, "0"));
+        let is_network = address.parse::<IpAddr>().is_ok_and(|address| {
+            let bits = if address.is_ipv4() { 32 } else { 128 };
+            prefix.parse::<u8>().is_ok_and(|prefix| prefix <= bits)
+        });
+
+        if is_name || is_network {
+            return Ok(Self(text));
+        }
+        Err(format!(
+            "found {text:?}, expected a host without scheme and port, such as \"images.example.com\", \
+             \"*.example.com\", \"10.1.0.0/16\" or \"public\""
+        ))
+    }
+}
+
 impl Default for WorkerSection {
     fn default() -> Self {
         Self {
@@ -111,6 +150,8 @@ impl Default for WorkerSection {
             on_demand_price_per_hour: 0.0,
             metrics_listen: None,
             packages: None,
+            cache_size: None,
+            media_hosts: None,
             project: None,
             project_disk: None,
             project_shm: None,
@@ -126,6 +167,12 @@ impl WorkerSection {
     /// `data_address`, or 127.0.0.1 if it is not set.
     pub fn address(&self) -> IpAddr {
         self.data_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    }
+
+    /// The environment variable that passes `media_hosts` to model servers, if that is set.
+    pub fn media_hosts_variable(&self) -> Option<(String, String)> {
+        let hosts = Vec::from_iter(self.media_hosts.as_ref()?.iter().map(|host| host.0.as_str()));
+        Some(("COHORT_MEDIA_HOSTS".into(), hosts.join(",")))
     }
 
     /// The market and the prices that the worker reports to the coordinator.

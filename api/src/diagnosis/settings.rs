@@ -9,12 +9,13 @@ pub const HIDDEN: &str = "(hidden)";
 /// A shorter text would be found in ordinary words.
 const SECRET_BYTES_MIN: usize = 6;
 /// The keys whose texts are shown, besides those that have a text as their default.
-const HARMLESS: [&str; 31] = [
+const HARMLESS: [&str; 33] = [
     "account",
     "address",
     "apps_url",
     "ca",
     "ca_bundle",
+    "cache_size",
     "certificate",
     "client_id",
     "cloud_buckets",
@@ -28,6 +29,7 @@ const HARMLESS: [&str; 31] = [
     "issuer",
     "key_file",
     "labels",
+    "media_hosts",
     "members",
     "metrics_listen",
     "name",

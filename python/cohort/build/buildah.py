@@ -113,15 +113,36 @@ class Buildah:
 
 
 def hold(cache: Path) -> Path:
-    """Empties the cache if that is due, and keeps other builds from doing so until this process ends."""
+    """Empties the cache if that is due, and keeps others from doing so until this process ends.
+
+    It is an entry of the host's cache (`worker/src/exec/cache/entry.rs`), which the worker can evict.
+    buildah does not flush its layers, so they are only trusted until the host restarts.
+    """
     cache.parent.mkdir(0o700, parents=True, exist_ok=True)
-    lock = os.open(f"{cache}.lock", os.O_CREAT | os.O_RDWR, 0o600)
-    disk, age = shutil.disk_usage(cache.parent), time.time() - os.fstat(lock).st_mtime
-    if age > CACHE_SECONDS or disk.free < disk.total * FREE_MIN:
-        with contextlib.suppress(BlockingIOError, FileNotFoundError):
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    mark = cache / "complete"
+
+    def is_due() -> bool:
+        if not mark.exists() or mark.read_bytes() != boot_id:
+            return True
+        disk = shutil.disk_usage(cache.parent)
+        age = time.time() - mark.stat().st_mtime
+        return age > CACHE_SECONDS or disk.free < disk.total * FREE_MIN
+
+    while True:
+        lock = os.open(f"{cache}.lock", os.O_CREAT | os.O_RDWR, 0o600)
+        with contextlib.suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(cache)
+            if os.fstat(lock).st_nlink and is_due():
+                mark.unlink(missing_ok=True)
+                with contextlib.suppress(FileNotFoundError):
+                    shutil.rmtree(cache)
+                cache.mkdir(0o700)
+                mark.write_bytes(boot_id)
+
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        # An eviction deletes the lock file, too.
+        if os.fstat(lock).st_nlink and cache.exists():
             os.utime(lock)
-    fcntl.flock(lock, fcntl.LOCK_SH)
-    cache.mkdir(0o700, exist_ok=True)
-    return cache
+            return cache
+        os.close(lock)

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from . import formats
+from . import formats, media
 from .formats import CSV, JSON, NPY, Answer, Refused
 from .hub.sentences import Sentences, widen
 from .script import Unusable, listed
@@ -348,8 +348,19 @@ def limit(inputs: Any, parameters: dict[str, Any], model: Any) -> None:
 
 
 def predict(data: Any, model: Any) -> Any:
-    readers = ("image_processor", "feature_extractor", "processor")
-    guard(data, any(getattr(model, name, None) is not None for name in readers))
+    readers = ("image_processor", "video_processor", "feature_extractor", "processor")
+    opens_files = any(getattr(model, name, None) is not None for name in readers)
+    guard(data, opens_files)
+    if not opens_files:
+        return call(data, model)
+
+    # These tasks open only the attachments of a conversation.
+    takes_text = str(getattr(model, "task", "")).startswith("text-")
+    with media.local_copies(data, takes_text=takes_text) as local:
+        return call(local, model)
+
+
+def call(data: Any, model: Any) -> Any:
     if not isinstance(data, dict):
         return model(data)
     data = dict(data)

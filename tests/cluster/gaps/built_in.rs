@@ -1,7 +1,7 @@
 //! Built-in ranks and model servers run as the user of their project, and every task has its own processes and `/tmp`.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
@@ -58,6 +58,53 @@ fn user_of(process: Pid) -> u32 {
 /// Whether a process would find a file with content at a path.
 fn sees(process: Pid, path: &Path) -> bool {
     fs::metadata(format!("/proc/{process}/root{}", path.display())).is_ok_and(|it| it.len() > 0)
+}
+
+#[test]
+fn a_secret_stays_hidden_when_it_is_replaced() {
+    let Some(_network) = own_network() else { return };
+    let folder = &*scratch();
+    // Not in `/tmp`, of which a task sees nothing anyway.
+    let host = tempfile::tempdir_in("/run").expect("a folder");
+    let shell = |script: &str| {
+        let mut sh = std::process::Command::new("sh");
+        run(sh.args(["-ec", &format!("umask 022; {script}")]).current_dir(&host)).expect_code(0);
+    };
+    // The token is laid out and updated as by the kubelet. The key is a plain file.
+    let secret = "5a".repeat(32);
+    let publish = |version: u32| {
+        shell(&format!(
+            "mkdir -p plain volume/..{version}; echo {secret} | tee plain/new > volume/..{version}/token
+             mv plain/new plain/key; ln -s ..{version} volume/..new; mv -T volume/..new volume/..data"
+        ));
+    };
+    publish(1);
+    shell("chmod 755 .; ln -s ..data/token volume/token; echo harmless > plain/notes");
+
+    let root = host.path().display();
+    fs::create_dir(folder.join("cluster")).expect("created");
+    symlink(host.path().join("volume/token"), folder.join("cluster/token")).expect("linked");
+    let toml = format!("[store.encryption]\nkey_file = '{root}/plain/key'\n");
+    let (_cluster, dir) = up_with_config(folder, &toml, 1);
+    add_projects(folder, &dir);
+    let go = folder.join("a/go");
+    let script = format!(
+        "echo waiting; until test -e {}; do sleep 0.05; done; grep -Rs . {root}; echo searched",
+        go.display()
+    );
+    ask(&dir, &["--project", "a", "run", "--detach", "--name", "reader", "sh", "-c", &script])
+        .expect_code(0);
+    let log_with = |word: &str| {
+        let log = || ask(&dir, &["--project", "a", "logs", "reader"]).stdout;
+        eventually(word, || Some(log()).filter(|log| log.contains(word)))
+    };
+    log_with("waiting");
+
+    publish(2);
+    shell("rm -r volume/..1");
+    fs::write(go, "").expect("written");
+    let log = log_with("searched");
+    assert!(log.contains("harmless") && !log.contains(&secret), "{log}");
 }
 
 #[test]

@@ -1,108 +1,220 @@
-//! Folders that a host keeps because making them takes long: Python environments and images. Processes of all commands
-//! share them.
+//! Folders that a host keeps because making them takes long: Python environments, images and models. The processes of all
+//! commands share them.
 //!
-//! ```text
-//! NAME       made by one process; `complete` is written last
-//! NAME.lock  held exclusively while it is made or deleted, and shared by the programs that use it
-//! ```
+//! `entry.rs` has the layout of one entry, `downloads.rs` the caches of uv and pip, and `room.rs` decides what is evicted.
+
+pub(crate) mod cleaner;
+pub(super) mod downloads;
+mod entry;
+mod room;
+#[cfg(test)]
+mod tests;
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
+use api::units::ByteSize;
 use serde::{Deserialize, Serialize};
 
+use self::entry::{Entry, EntryState};
+use self::room::{CacheRoot, DiskSpace};
+use super::container::deletion::delete_changes;
 use super::{ExecError, file_error};
 
-/// Folders that stay, besides those that are used.
-const FOLDERS_MAX: usize = 8;
-/// The last file of a complete folder.
-const COMPLETE: &str = "complete";
-/// How often to look whether another process has made a folder.
+/// How often to check whether another process has released a lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+/// After so many failed attempts to lock an entry exclusively, a running program is taken to use it.
+const LOCK_ATTEMPTS: u32 = 10;
 
-/// The folders of one kind.
+static SIZE_LIMIT: OnceLock<Option<ByteSize>> = OnceLock::new();
+
+/// Applies `worker.cache_size` to the entries that this process creates.
+pub(super) fn set_size_limit(limit: Option<ByteSize>) {
+    SIZE_LIMIT.get_or_init(|| limit);
+}
+
+/// The entries of one kind.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HostCache(pub(crate) PathBuf);
 
+/// What the files of an entry say about their own state, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Integrity {
+    Intact,
+    Unknown,
+    Damaged,
+}
+
+/// How to check and create an entry. Each function gets the entry's folder.
+pub(super) struct Recipe<'a> {
+    /// A quick check before every use.
+    pub(super) is_usable: &'a dyn Fn(&Path) -> bool,
+    /// A thorough check, for an entry that an earlier release has not flushed to the disk.
+    pub(super) inspect: &'a dyn Fn(&Path) -> Integrity,
+    /// Whether to measure the entry before its use, and replace it if it has lost data.
+    pub(super) is_fresh: bool,
+    pub(super) make: &'a dyn Fn(&Path) -> Result<(), ExecError>,
+}
+
+impl<'a> Recipe<'a> {
+    /// A recipe without checks of its own.
+    pub(super) fn new(make: &'a dyn Fn(&Path) -> Result<(), ExecError>) -> Self {
+        Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, is_fresh: false, make }
+    }
+}
+
 impl HostCache {
-    /// The complete folder `name`, for as long as this process and the program that replaces it run. `make` creates it
-    /// if it is missing or `is_usable` returns false.
-    pub(super) fn hold(
-        &self,
-        name: &str,
-        is_usable: impl Fn(&Path) -> bool,
-        make: impl Fn(&Path) -> Result<(), ExecError>,
-    ) -> Result<PathBuf, ExecError> {
-        let (folder, lock) = self.ensure(name, is_usable, make)?;
-        self.delete_old(name);
+    /// Returns the complete folder `name`, which stays for as long as this process and the program that replaces it run.
+    pub(super) fn hold(&self, name: &str, recipe: &Recipe) -> Result<PathBuf, ExecError> {
+        let was_sealed = Entry::new(&self.0, name).sealed_size().is_some();
+        let (folder, lock) = self.ensure(name, recipe)?;
         store::keep_open(&lock).map_err(file_error(&folder))?;
+
+        if !was_sealed && let Some(root) = CacheRoot::containing(&self.0) {
+            root.enforce_limits(SIZE_LIMIT.get().copied().flatten());
+            self.make_room();
+        }
         Ok(folder)
     }
 
-    /// The same, for as long as the returned file is open.
-    pub(super) fn ensure(
-        &self,
-        name: &str,
-        is_usable: impl Fn(&Path) -> bool,
-        make: impl Fn(&Path) -> Result<(), ExecError>,
-    ) -> Result<(PathBuf, File), ExecError> {
-        fs::create_dir_all(&self.0).map_err(file_error(&self.0))?;
-        let (folder, lock) = (self.0.join(name), self.lock(name));
-        let is_complete = || folder.join(COMPLETE).exists() && is_usable(&folder);
+    /// Returns the complete folder `name`, which stays for as long as the returned lock file is open.
+    pub(super) fn ensure(&self, name: &str, recipe: &Recipe) -> Result<(PathBuf, File), ExecError> {
+        let entry = Entry::new(&self.0, name);
+        let lock_error = file_error(&entry.lock_path);
+        let mut attempts = 0;
+        let mut is_repaired = false;
         loop {
-            let opened = File::create(&lock).map_err(file_error(&lock))?;
-            opened.lock_shared().map_err(file_error(&lock))?;
-            if is_complete() && is_at(&opened, &lock) {
-                let _ = opened.set_modified(SystemTime::now());
-                return Ok((folder, opened));
+            let lock = self.with_room(|| entry.open_lock().map_err(&lock_error))?;
+            lock.lock_shared().map_err(&lock_error)?;
+
+            // An entry that is only in doubt cannot be replaced while a program uses it.
+            let accepts_doubt = is_repaired || attempts >= LOCK_ATTEMPTS;
+            let is_ready = match entry.state(recipe) {
+                EntryState::Sealed => true,
+                EntryState::Unflushed | EntryState::Shrunk => accepts_doubt,
+                EntryState::Missing => false,
+            };
+            if is_ready && entry.has_lock_file(&lock) {
+                let _ = lock.set_modified(SystemTime::now());
+                return Ok((entry.folder.clone(), lock));
             }
-            opened.unlock().map_err(file_error(&lock))?;
+
+            lock.unlock().map_err(&lock_error)?;
             // Not `lock`: another process may make the folder now, and then hold the shared lock for as long as it runs.
-            if opened.try_lock().is_err() || !is_at(&opened, &lock) {
+            if lock.try_lock().is_err() || !entry.has_lock_file(&lock) {
+                attempts += 1;
                 std::thread::sleep(LOCK_INTERVAL);
                 continue;
             }
-            if !is_complete() {
-                if folder.exists() {
-                    fs::remove_dir_all(&folder).map_err(file_error(&folder))?;
-                }
-                // A part of it would only fill the disk.
-                make(&folder).inspect_err(|_| drop(fs::remove_dir_all(&folder)))?;
-                let complete = folder.join(COMPLETE);
-                File::create(&complete).map_err(file_error(&complete))?;
+
+            match entry.state(recipe) {
+                EntryState::Sealed => {}
+                EntryState::Unflushed => self.adopt(&entry, recipe)?,
+                EntryState::Missing | EntryState::Shrunk => self.create(&entry, recipe)?,
             }
+            is_repaired = true;
         }
     }
 
-    fn lock(&self, name: &str) -> PathBuf {
-        self.0.join(format!("{name}.lock"))
+    /// Whether this is one of the host's caches, and not a temporary folder.
+    pub(super) fn is_persistent(&self) -> bool {
+        CacheRoot::containing(&self.0).is_some()
     }
 
-    /// Deletes the folders that were not used for the longest time.
-    fn delete_old(&self, used: &str) {
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let mut others: Vec<(SystemTime, String)> = entries
-            .filter_map(|entry| {
-                let name = entry.file_name().to_str()?.strip_suffix(".lock")?.to_owned();
-                (name != used).then_some((entry.metadata().ok()?.modified().ok()?, name))
-            })
-            .collect();
-        others.sort();
-        for (_, name) in others.iter().rev().skip(FOLDERS_MAX - 1) {
-            let lock = self.lock(name);
-            // A program that uses it holds the lock.
-            let unused = File::open(&lock).ok().filter(|lock| lock.try_lock().is_ok());
-            if unused.is_some() && fs::remove_dir_all(self.0.join(name)).is_ok() {
-                let _ = fs::remove_file(&lock);
+    /// Runs `write`, and repeats it after evicting unused entries if the disk was full.
+    pub(super) fn with_room<T, E: ToString>(
+        &self,
+        write: impl Fn() -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.retry_if_full(write, || ())
+    }
+
+    /// `undo` deletes what a failed `write` has left.
+    fn retry_if_full<T, E: ToString>(
+        &self,
+        write: impl Fn() -> Result<T, E>,
+        undo: impl Fn(),
+    ) -> Result<T, E> {
+        // The size is not known in advance. The second attempt gets three times the room, and the last one all there is.
+        let mut factors = [3, u64::MAX].into_iter();
+        loop {
+            let error = match write() {
+                Ok(written) => return Ok(written),
+                Err(error) => error,
+            };
+            let is_full = DiskSpace::of(&self.0).is_critical() || reports_full_disk(&error);
+            undo();
+
+            let Some(factor) = factors.next().filter(|_| is_full) else { return Err(error) };
+            let space = DiskSpace::of(&self.0);
+            if !self.free(space.free.max(space.reserve()).saturating_mul(factor)) {
+                return Err(error);
+            }
+            eprintln!(
+                "cluster: the disk was full: trying again after deleting unused cache entries"
+            );
+        }
+    }
+
+    fn make_room(&self) {
+        self.free(DiskSpace::of(&self.0).reserve());
+    }
+
+    /// Evicts entries until `bytes` are free. Returns whether it has evicted any.
+    fn free(&self, bytes: u64) -> bool {
+        CacheRoot::containing(&self.0).is_some_and(|root| root.free(&self.0, bytes))
+    }
+
+    /// The caller holds the entry's exclusive lock.
+    fn create(&self, entry: &Entry, recipe: &Recipe) -> Result<(), ExecError> {
+        entry.delete_files().map_err(file_error(&entry.folder))?;
+        self.make_room();
+
+        let make = || {
+            (recipe.make)(&entry.folder)?;
+            entry.seal().map_err(file_error(&entry.folder))
+        };
+        self.retry_if_full(make, || drop(entry.delete_files()))
+    }
+
+    /// Seals or replaces an entry of an earlier release. The caller holds its exclusive lock.
+    fn adopt(&self, entry: &Entry, recipe: &Recipe) -> Result<(), ExecError> {
+        let failed = file_error(&entry.folder);
+        match (recipe.inspect)(&entry.folder) {
+            Integrity::Intact => self.with_room(|| entry.seal()).map_err(failed),
+            Integrity::Damaged => {
+                eprintln!("cluster: replacing the damaged `{}`", entry.folder.display());
+                self.create(entry, recipe)
+            }
+            Integrity::Unknown => {
+                // Its source may be out of reach now, so the old copy stays until there is a new one.
+                let backup = entry.backup();
+                delete_changes(&backup).map_err(&failed)?;
+                fs::rename(&entry.folder, &backup).map_err(&failed)?;
+
+                match self.create(entry, recipe) {
+                    Ok(()) => delete_changes(&backup).map_err(failed),
+                    Err(error) if reports_full_disk(&error) => {
+                        delete_changes(&backup).map_err(failed)?;
+                        self.create(entry, recipe)
+                    }
+                    Err(error) => {
+                        eprintln!(
+                            "cluster: warning: using the unverified copy that an earlier release has cached: {error}"
+                        );
+                        fs::rename(&backup, &entry.folder).map_err(failed)
+                    }
+                }
             }
         }
     }
 }
 
-/// Whether an open file still has its name: it may have been deleted since, and others lock a new one.
-fn is_at(opened: &File, path: &Path) -> bool {
-    let id = |found: fs::Metadata| (found.dev(), found.ino());
-    opened.metadata().ok().map(id) == fs::metadata(path).ok().map(id)
+/// Whether an error quotes ENOSPC or EDQUOT. uv, pip and podman have no exit code for these, and delete their partial files
+/// before they exit, so the C library's wording is the only evidence.
+fn reports_full_disk(error: &impl ToString) -> bool {
+    let text = error.to_string().to_lowercase();
+    text.contains("no space left on device") || text.contains("quota exceeded")
 }

@@ -4,11 +4,12 @@
 //! The image itself does not change: what programs write to it goes to a folder of each process (an overlay). Every
 //! program has the rights of the worker's user. In there, this user has the name that the image gives it.
 
+pub(super) mod deletion;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use api::random::random_hex;
@@ -17,6 +18,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pivot_root;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::deletion::delete_changes;
 use super::driver::{DEVICE_VARIABLES, Driver};
 use super::image::Image;
 use super::namespace::{self, bind, errno};
@@ -191,27 +193,4 @@ fn make_place(path: &Path, is_folder: bool) -> io::Result<()> {
         File::create(path)?;
     }
     Ok(())
-}
-
-/// Deletes what a program has written over the files of an image.
-pub(crate) fn delete_changes(changes: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(changes) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            allow(changes);
-            fs::remove_dir_all(changes)
-        }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-/// Lets the owner delete what is in a folder. Programs make read-only folders, and the kernel leaves one that even its
-/// owner cannot read.
-fn allow(folder: &Path) {
-    let _ = fs::set_permissions(folder, Permissions::from_mode(0o700));
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            allow(&entry.path());
-        }
-    }
 }

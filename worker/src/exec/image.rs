@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::{Archive, EntryType};
 
-use super::cache::HostCache;
+use super::cache::{HostCache, Recipe};
 use super::registry::{OwnRegistry, Registry, digest_of};
 use super::subprocess::run;
 use super::{ExecError, file_error};
@@ -98,13 +98,12 @@ impl Image {
             let inner = error.get_ref().and_then(|inner| inner.source());
             problem(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
         };
-        let always = |_: &Path| true;
         let hold = |blobs: Blobs, found: Found| {
             let unpack = |folder: &Path| blobs.unpack(&found, &self.name, folder).map_err(failed);
-            self.cache.hold(&api::hex(Sha256::digest(&found.config)), always, unpack)
+            self.hold(&api::hex(Sha256::digest(&found.config)), unpack)
         };
         let of_tool = |(tool, id): (&str, String)| {
-            self.cache.hold(&id, always, |folder| {
+            self.hold(&id, |folder| {
                 fs::create_dir_all(folder).map_err(file_error(folder))?;
                 let archive = folder.join("image.tar");
                 let mut save = Command::new(tool);
@@ -128,7 +127,7 @@ impl Image {
         } else {
             let is_kept =
                 self.digest.is_some() || self.name.starts_with(&format!("{ACCOUNT}.dkr."));
-            match self.find_in_registry(is_kept) {
+            match self.cache.with_room(|| self.find_in_registry(is_kept)) {
                 Ok((registry, found)) => hold(Blobs::Registry(registry), found)?,
                 Err(error) if is_kept || error.kind() == InvalidData => return Err(failed(error)),
                 // They may know a mirror, or a program that has the password.
@@ -140,6 +139,21 @@ impl Image {
         let description: Description = json(&text).map_err(failed)?;
         let config = description.config.unwrap_or_default();
         Ok(Unpacked { files: folder.join(FILES), config, id: digest_of(&text) })
+    }
+
+    /// The image's folder in the cache. `unpack` fills it if it is missing or damaged.
+    fn hold(
+        &self,
+        id: &str,
+        unpack: impl Fn(&Path) -> Result<(), ExecError>,
+    ) -> Result<PathBuf, ExecError> {
+        let has_description = |folder: &Path| {
+            fs::read(folder.join(CONFIG)).is_ok_and(|text| json::<Description>(&text).is_ok())
+        };
+        let mut recipe = Recipe::new(&unpack);
+        recipe.is_usable = &has_description;
+        recipe.is_fresh = self.is_fresh;
+        self.cache.hold(id, &recipe)
     }
 
     /// `is_kept`: only the cluster can have it.

@@ -1,13 +1,13 @@
 //! The model that a program serves. Each host fetches it once.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
 use serde::{Deserialize, Serialize};
 use store::{Store, Tree, keys};
 
-use super::cache::HostCache;
+use super::cache::{HostCache, Recipe};
 use super::{ExecError, file_error};
 use crate::tenant::jail::{Jail, give};
 
@@ -36,10 +36,9 @@ impl StoredModel {
         store: &StoreSection,
         jail: Option<&Jail>,
     ) -> Result<PathBuf, ExecError> {
-        let is_whole = |_: &std::path::Path| true;
         // The hash leaves out links, and with several hosts most of their files. Clusters can share the cache.
         let name = format!("{}-{}", self.key, self.sha256).replace('/', "-");
-        let folder = self.cache.hold(&name, is_whole, |folder| {
+        let download = |folder: &Path| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.map_err(file_error(folder))?.block_on(async {
                 let store = Store::open(store, &store.uri)?;
@@ -57,7 +56,7 @@ impl StoredModel {
             })?;
             let given = jail.map(|jail| give(&folder.join(FILES), &jail.user));
             given.unwrap_or(Ok(())).map_err(file_error(folder))
-        })?;
-        Ok(folder.join(FILES))
+        };
+        Ok(self.cache.hold(&name, &Recipe::new(&download))?.join(FILES))
     }
 }

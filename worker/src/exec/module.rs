@@ -11,6 +11,7 @@ use python::hub;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::cache::Recipe;
 use super::{ExecError, HostCache, PythonEnvironment, file_error};
 use crate::host::gpu_use::has_driver;
 
@@ -92,7 +93,7 @@ fn unpack(copies: &HostCache) -> Result<PathBuf, ExecError> {
             made.and_then(|()| fs::write(&path, text)).map_err(file_error(&path))
         })
     };
-    copies.hold(&api::hex(&hash.finalize()[..16]), |_| true, write)
+    copies.hold(&api::hex(&hash.finalize()[..16]), &Recipe::new(&write))
 }
 
 /// The same for a program that may not need it. If the host's cache is not writable, it gets a copy in its `site`.

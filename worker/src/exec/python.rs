@@ -2,9 +2,11 @@
 
 mod added;
 mod aws;
+mod bytecode;
 mod fill;
 mod indexes;
 mod installed;
+mod integrity;
 mod interpreter;
 mod keep;
 mod list;
@@ -25,11 +27,13 @@ use api::provenance::Packages;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::cache::HostCache;
+use super::cache::downloads::{DownloadCache, PIP_DOWNLOADS};
+use super::cache::{HostCache, Recipe};
 use super::subprocess::run;
 use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error};
 pub(crate) use added::Added;
 use aws::{AwsImage, OWN_FOLDER};
+use bytecode::compile_bytecode;
 pub use fill::{Filled, fill_folder};
 pub(super) use indexes::installer_variables;
 pub(crate) use indexes::{FOLDER_VARIABLE, package_folder, use_package_folder};
@@ -86,9 +90,25 @@ impl PythonEnvironment {
         Ok(Located { of: Self { requirements, ..self.clone() }, places })
     }
 
+    /// The environment `name` in the host's cache. `install` creates it if it is missing or damaged.
+    fn hold(
+        &self,
+        name: &str,
+        install: impl Fn(&Path) -> Result<(), ExecError>,
+    ) -> Result<PathBuf, ExecError> {
+        let recipe = Recipe {
+            // An upgrade of the system may have taken the interpreter away.
+            is_usable: &|folder| folder.join("bin/python").exists(),
+            inspect: &integrity::inspect_and_recompile,
+            is_fresh: self.is_fresh,
+            make: &|folder| integrity::install_intact(&self.cache, folder, &install),
+        };
+        self.cache.hold(name, &recipe)
+    }
+
     /// Where pip keeps what it has downloaded for images.
     pub(crate) fn pip_cache(&self) -> PathBuf {
-        self.cache.0.join("pip")
+        self.cache.0.join(PIP_DOWNLOADS)
     }
 }
 
@@ -112,10 +132,10 @@ impl Located {
         let install =
             |folder: &Path| wanted.install(&Uv::find(cache, git)?, folder).map_err(failed);
         let mut name = self.hash(&wanted);
-        let mut folder = cache.hold(&name, has_python, install)?;
+        let mut folder = self.of.hold(&name, install)?;
         if torch::is_for_other_host(&folder) {
             name = format!("{name}-{}", torch::kind_of_host());
-            folder = cache.hold(&name, has_python, install)?;
+            folder = self.of.hold(&name, install)?;
         }
         let found = former.map(|former| (former, installed::of_environment(&folder)));
         if let Some((former, _)) = found.filter(|(a, b)| !installed::missing(a, b).is_empty()) {
@@ -124,7 +144,7 @@ impl Located {
                 wanted.restore(&Uv::find(cache, git)?, folder, former).map_err(failed)
             };
             let versions = api::hex(&Sha256::digest(format!("{former:?}"))[..8]);
-            match cache.hold(&format!("{name}-{versions}"), has_python, restore) {
+            match self.of.hold(&format!("{name}-{versions}"), restore) {
                 Ok(restored) => folder = restored,
                 Err(error) => eprintln!("{NOT_RESTORED}: {error}"),
             }
@@ -189,7 +209,7 @@ impl Located {
         };
         let cache = &self.of.cache;
         let fitting = pickles::requirements(made).and_then(|lines| wanted.with(lines)).map(|all| {
-            cache.hold(&format!("{name}-{made}"), has_python, |folder| {
+            self.of.hold(&format!("{name}-{made}"), |folder| {
                 all.install(&Uv::find(cache, git)?, folder)
                     .map_err(|it| self.failed(it.to_string()))
             })
@@ -227,6 +247,8 @@ impl Located {
             version.is_some_and(|text| text.chars().all(|c| c.is_ascii_digit() || c == '.'))
         };
         let python = argv.first().filter(is_python).map_or("python3", String::as_str);
+        // Without a writable cache, pip downloads everything.
+        let _lease = DownloadCache(self.of.pip_cache()).lease();
         let pip = |arguments: Vec<OsString>| {
             let mut pip = Command::new(python);
             pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
@@ -276,11 +298,6 @@ impl Located {
         }
         api::hex(&hash.finalize()[..16])
     }
-}
-
-/// An upgrade of the system may have taken the interpreter of an environment away.
-fn has_python(environment: &Path) -> bool {
-    environment.join("bin/python").exists()
 }
 
 /// What an environment is made of.
@@ -577,16 +594,6 @@ impl Wanted {
         let mut uninstall = uv.command(&["pip", "uninstall", "--python"]);
         uninstall.arg(environment).args(added);
         run(uninstall).map_err(io::Error::other)
-    }
-}
-
-/// Programs cannot write to a shared environment, so each of them would compile the modules that it imports.
-fn compile_bytecode(environment: &Path) {
-    if indexes::variable("UV_COMPILE_BYTECODE").is_none() {
-        let mut compile = Command::new(environment.join("bin/python"));
-        compile.args(["-I", "-S", "-c", python::file("bytecode.py").unwrap_or_default()]);
-        // Programs also run without it.
-        let _ = compile.arg(environment).output();
     }
 }
 

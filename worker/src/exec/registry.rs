@@ -128,7 +128,7 @@ impl Registry {
         let path = folder.join(api::hex(Sha256::digest(name)));
         let is_right = |known: &Vec<u8>| match version.contains(':') {
             true => digest_of(known) == version,
-            false => !is_fresh && !known.is_empty(),
+            false => !is_fresh && serde_json::from_slice::<serde::de::IgnoredAny>(known).is_ok(),
         };
         if let Some(known) = fs::read(&path).ok().filter(is_right) {
             return Ok(known);
@@ -145,6 +145,7 @@ impl Registry {
         let mut kept = tempfile::NamedTempFile::new_in(&folder)?;
         (&file).rewind()?;
         io::copy(&mut &file, &mut kept)?;
+        kept.as_file().sync_all()?;
         kept.persist(&path)?;
         fs::read(path)
     }

@@ -29,7 +29,7 @@ const MEMORY_MIN: u64 = 64 << 20;
 #[derive(Default)]
 pub(crate) struct Fences {
     pub(crate) isolation: Isolation,
-    settings: WorkerSection,
+    pub(crate) settings: WorkerSection,
     /// By the user. One lasts while its project has processes here.
     made: Mutex<BTreeMap<u32, Weak<Fence>>>,
     /// The addresses of hosts and ports, so that only the first task waits for a name server.

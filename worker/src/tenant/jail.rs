@@ -33,8 +33,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::reach::without_links;
 
-use super::memory;
 use super::private::{Temporary, replaced};
+use super::{memory, secret_folders};
 use crate::exec::container::delete_changes;
 use crate::exec::namespace::{bind, mounts_in, protect};
 use crate::exec::subprocess;
@@ -78,7 +78,10 @@ pub(crate) struct Jail {
     pub(crate) store: Option<PathBuf>,
     /// The folders of the host that the project may read.
     folders: Vec<PathBuf>,
-    /// The cluster's secrets, backups and former stores, and the folders of other projects.
+    /// The cluster's own files and folders on this host.
+    #[serde(default)]
+    pub(super) secrets: Vec<PathBuf>,
+    /// Backups and former stores, and the folders of other projects.
     pub(super) hidden: Vec<PathBuf>,
     /// The folders of the user that it sees.
     pub(super) writable: Vec<PathBuf>,
@@ -158,7 +161,8 @@ impl Jail {
             own,
             store: store.map(Path::to_owned),
             folders: tenant.folders.clone(),
-            hidden: secrets.into_iter().chain(others).chain(closed.map(PathBuf::from)).collect(),
+            secrets,
+            hidden: others.chain(closed.map(PathBuf::from)).collect(),
             run,
         }
     }
@@ -317,8 +321,20 @@ impl Jail {
             // Without it, the user has no name.
             let _ = bind(&self.own.join(list), &Path::new("/etc").join(list));
         }
-        let mut hidden: Vec<PathBuf> =
-            self.hidden.iter().filter_map(|path| path.canonicalize().ok()).collect();
+
+        let shown_folders = shown.iter().map(|it| it.real.as_path()).filter(|path| path.is_dir());
+        let shown_folders = Vec::from_iter(shown_folders.filter(|path| path.parent().is_some()));
+        secret_folders::hide(&self.secrets, &shown_folders, |folder| Ok(self.cover(folder)?))
+            .map_err(|error| {
+                io::Error::other(format!("cannot hide the cluster's secrets: {error}"))
+            })?;
+
+        let mut hidden: Vec<PathBuf> = self
+            .secrets
+            .iter()
+            .chain(&self.hidden)
+            .filter_map(|path| path.canonicalize().ok())
+            .collect();
         hidden.sort();
         hidden.dedup();
         // What is inside of a folder comes first, so that it stays covered if a part of that folder is shown.

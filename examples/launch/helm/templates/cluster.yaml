@@ -118,6 +118,7 @@ spec:
       volumes:
         - name: config
           projected:
+            defaultMode: 256
             sources:
               - secret: { name: cohort }
               - configMap: { name: cohort }
@@ -228,6 +229,7 @@ spec:
       volumes:
         - name: config
           projected:
+            defaultMode: 256
             sources:
               {{- if .Values.workerIdentities }}
               - secret: { name: cohort, items: [{ key: ca.pem, path: ca.pem }] }

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import sys
 from typing import Any
 
+from .. import media
 from ..formats import Refused
 
 
@@ -39,18 +41,28 @@ class Sentences:
         return ranker
 
     def embed(self, texts: list[str]) -> Any:
-        return self.embedder.encode(texts, show_progress_bar=False)
+        with inputs_for(self.embedder, texts) as inputs:
+            return self.embedder.encode(inputs, show_progress_bar=False)
 
     def count(self, texts: list[str]) -> int:
         """The tokens that the model reads."""
         prompt = self.embedder.prompts.get(self.embedder.default_prompt_name)
-        features = self.embedder.preprocess(texts, prompt=prompt)
+        with inputs_for(self.embedder, texts) as inputs:
+            features = self.embedder.preprocess(inputs, prompt=prompt)
         mask = features.get("attention_mask")
         return len(features["input_ids"]) if mask is None else int(mask.sum())
 
     def rank(self, query: str, texts: list[str]) -> list[dict[str, Any]]:
-        found = self.ranker.rank(query, texts, show_progress_bar=False)
+        with inputs_for(self.ranker, [query, *texts]) as inputs:
+            found = self.ranker.rank(inputs[0], inputs[1:], show_progress_bar=False)
         return [{"index": it["corpus_id"], "score": it["score"]} for it in found]
+
+
+def inputs_for(model: Any, texts: list[str]) -> contextlib.AbstractContextManager[Any]:
+    """A multimodal model would fetch the texts that are URLs of media files."""
+    if set(getattr(model, "modalities", ())) <= {"text", "message"}:
+        return contextlib.nullcontext(texts)
+    return media.local_copies(texts, needs_suffix=True)
 
 
 def widen(model: Any) -> None:

@@ -64,6 +64,41 @@ fn pages_of_parquet_cannot_claim_gigabytes() {
 }
 
 #[test]
+fn every_codec_of_parquet_is_held_to_a_plausible_page_size() {
+    let strong_codecs = [
+        Compression::GZIP(Default::default()),
+        Compression::ZSTD(Default::default()),
+        Compression::BROTLI(Default::default()),
+    ];
+    let light_codecs = [Compression::SNAPPY, Compression::LZ4, Compression::LZ4_RAW];
+    let numbers = Vec::from_iter(0..3000);
+
+    for codec in strong_codecs.into_iter().chain(light_codecs) {
+        let properties = || WriterProperties::builder().set_compression(codec);
+        // The reader of a list looks at the next header before it has finished a page.
+        for column in ["optional int64 x", "repeated int64 x"] {
+            let plain = parquet::<Int64Type>(column, &numbers, WriterProperties::builder());
+            for version in [WriterVersion::PARQUET_1_0, WriterVersion::PARQUET_2_0] {
+                let paged =
+                    properties().set_writer_version(version).set_data_page_row_count_limit(1000);
+                let file = parquet::<Int64Type>(column, &numbers, paged);
+                assert_eq!(read(&file).rows, read(&plain).rows, "{codec}");
+            }
+        }
+
+        // Byte 7 is the size of the first page. It claims far too much, and then less than the page has.
+        let file = parquet::<Int64Type>("optional int64 x", &[7, 8], properties());
+        let with_size = |size: &[u8]| refusal([&file[..7], size, &file[8..]].concat());
+        assert!(with_size(HUGE).contains("more than 256 MiB"), "{codec}");
+        let understated = with_size(b"\x02");
+        assert!(
+            light_codecs.contains(&codec) || understated.contains("a page is damaged"),
+            "{codec}"
+        );
+    }
+}
+
+#[test]
 fn values_of_parquet_that_cannot_be_shown_are_named() {
     let column = "repeated int64 x (TIMESTAMP_MICROS)";
     let file = parquet::<Int64Type>(column, &[i64::MAX], WriterProperties::builder());

@@ -12,7 +12,9 @@ use sha2::{Digest, Sha256};
 
 use super::indexes::explained;
 use super::installed::of_program;
+use super::integrity::install_intact;
 use super::uv::Uv;
+use crate::exec::cache::Recipe;
 use crate::exec::start::find_program;
 use crate::exec::subprocess::run;
 use crate::exec::{ExecError, HostCache, module};
@@ -46,13 +48,14 @@ impl Added {
         let failed = |problem: String| ExecError::Install { file: names.clone().into(), problem };
         let python = variable("PATH").and_then(|folders| find_program(&folders, PYTHON));
         let python = python.ok_or_else(|| failed(format!("this host has no {PYTHON}")))?;
-        let make = |folder: &Path| {
+        let add = |folder: &Path| {
             eprintln!("cluster: adding {names} to the packages of {}", python.display());
             let uv = Uv::find(&self.environments, &[])?;
             install(&uv, &python, &wanted, &present, folder).map_err(|it| failed(explained(it)))
         };
+        let make = |folder: &Path| install_intact(&self.environments, folder, add);
         let name = api::hex(&Sha256::digest(format!("{wanted:?} {present:?}"))[..16]);
-        Ok(Some(self.cache.hold(&name, |_| true, make)?.join(SITE)))
+        Ok(Some(self.cache.hold(&name, &Recipe::new(&make))?.join(SITE)))
     }
 
     /// The same with ONNX Runtime, if a model has a graph of ONNX at its top or up to two folders below, as Triton's have.

@@ -44,12 +44,27 @@ fn settings(name: &str) -> impl Iterator<Item = String> + use<> {
 
 /// The index that uv has been told to use in place of PyPI.
 fn of_uv() -> Option<String> {
-    variable(UV_INDEX).or_else(|| variable("UV_INDEX_URL")).or_else(|| {
-        let near = ["uv.toml", "pyproject.toml"].map(String::from);
-        let files =
-            variable("UV_CONFIG_FILE").into_iter().chain(near).chain(settings("uv/uv.toml"));
-        files.flat_map(fs::read_to_string).find_map(|text| in_uv_toml(&text))
-    })
+    let named = variable(UV_INDEX).or_else(|| variable("UV_INDEX_URL"));
+    named.or_else(|| uv_config_texts().find_map(|text| in_uv_toml(&text)))
+}
+
+/// The contents of uv's configuration files, by precedence.
+fn uv_config_texts() -> impl Iterator<Item = String> {
+    let near = ["uv.toml", "pyproject.toml"].map(String::from);
+    let files = variable("UV_CONFIG_FILE").into_iter().chain(near).chain(settings("uv/uv.toml"));
+    files.flat_map(fs::read_to_string)
+}
+
+/// Whether uv has been told to use only what its cache has.
+pub(super) fn is_uv_offline() -> bool {
+    if let Some(value) = variable("UV_OFFLINE") {
+        return matches!(value.to_lowercase().as_str(), "1" | "true" | "yes" | "on");
+    }
+    let setting = |text: String| {
+        let file = toml::Value::Table(text.parse().ok()?);
+        file.get("tool").and_then(|tool| tool.get("uv")).unwrap_or(&file).get("offline")?.as_bool()
+    };
+    uv_config_texts().find_map(setting).unwrap_or(false)
 }
 
 fn in_uv_toml(text: &str) -> Option<String> {

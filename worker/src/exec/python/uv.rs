@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::{fs, io};
 
 use api::spec::command::GIT_SECRET;
@@ -13,8 +14,10 @@ use serde::Deserialize;
 use super::indexes;
 use super::list::{Line, List, address};
 use super::versions::Python;
+use crate::exec::cache::Recipe;
+use crate::exec::cache::downloads::{DownloadCache, DownloadLease, UV_DOWNLOADS};
 use crate::exec::subprocess::run;
-use crate::exec::{ExecError, HostCache};
+use crate::exec::{ExecError, HostCache, file_error};
 
 const UV: &str = "uv";
 /// What a host without uv gets.
@@ -22,6 +25,7 @@ pub(super) const PINNED: &str = "uv==0.13.15";
 /// Earlier versions do not say which packages lack a wheel for a Python.
 const OLDEST: [u32; 2] = [0, 11];
 const INDEX_STRATEGY: &str = "UV_INDEX_STRATEGY";
+const LINK_MODE: &str = "UV_LINK_MODE";
 /// Writes the program in the last wheel of uv in the folder $1 to $2. Unlike pip, this needs no python3-venv.
 const UNPACK: &str = "import pathlib, sys, zipfile
 wheels = list(pathlib.Path(sys.argv[1]).glob('uv-*.whl')) or sys.exit('the folder has no wheel of uv')
@@ -41,6 +45,9 @@ pub(super) struct Uv<'a> {
     pub(super) variables: BTreeMap<&'static str, OsString>,
     /// Whether [`run`](Self::run) keeps its output out of the log.
     pub(super) is_quiet: bool,
+    /// These two keep the program and its downloads from being evicted.
+    _program_lock: Option<Arc<fs::File>>,
+    _lease: Option<Arc<DownloadLease>>,
 }
 
 /// A package of a resolved list.
@@ -99,11 +106,37 @@ pub(super) enum Unresolved {
 }
 
 impl<'a> Uv<'a> {
-    /// The host's uv, or else the [`PINNED`] one.
+    /// Finds uv, and gives it a folder for downloads in `cache`.
     pub(super) fn find(cache: &HostCache, git: &'a [(String, String)]) -> Result<Self, ExecError> {
+        let mut uv = Self::find_program(cache, git)?;
+        // In uv's offline mode, the cache that the user has filled is the source of the packages.
+        if !cache.is_persistent() || indexes::is_uv_offline() {
+            return Ok(uv);
+        }
+
+        let downloads = DownloadCache(cache.0.join(UV_DOWNLOADS));
+        let lease = downloads.lease().map_err(file_error(&downloads.0))?;
+        uv.variables.insert("UV_CACHE_DIR", downloads.0.into());
+        // An environment of symbolic links would break when the downloads are evicted.
+        if indexes::variable(LINK_MODE).is_none_or(|mode| mode == "symlink") {
+            uv.variables.insert(LINK_MODE, "hardlink".into());
+        }
+        Ok(Self { _lease: Some(Arc::new(lease)), ..uv })
+    }
+
+    /// The host's uv, or else the [`PINNED`] one.
+    fn find_program(cache: &HostCache, git: &'a [(String, String)]) -> Result<Self, ExecError> {
         let (folder, variables) = (indexes::package_folder(), indexes::installer_variables());
         let variables = variables.into_iter().collect();
-        let mut uv = Self { program: UV.into(), git, folder, variables, is_quiet: false };
+        let mut uv = Self {
+            program: UV.into(),
+            git,
+            folder,
+            variables,
+            is_quiet: false,
+            _program_lock: None,
+            _lease: None,
+        };
         let own = Command::new(UV).arg("--version").output().ok().map(|output| {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             Vec::from_iter(text.split([' ', '.']).filter_map(|it| it.parse::<u32>().ok()).take(2))
@@ -116,8 +149,12 @@ impl<'a> Uv<'a> {
             eprintln!("cluster: this host has no recent uv: getting {PINNED}");
             uv.get(folder).map_err(|problem| ExecError::NoUv(indexes::explained(problem)))
         };
-        match cache.ensure(&PINNED.replace("==", "-"), |folder| program(folder).exists(), get) {
-            Ok((folder, _lock)) => uv.program = program(&folder),
+        let has_program = |folder: &Path| program(folder).exists();
+        let recipe = Recipe { is_usable: &has_program, ..Recipe::new(&get) };
+        match cache.ensure(&PINNED.replace("==", "-"), &recipe) {
+            Ok((folder, lock)) => {
+                uv = Self { program: program(&folder), _program_lock: Some(Arc::new(lock)), ..uv };
+            }
             Err(error) if own.is_some() => {
                 eprintln!("cluster: {error}; the old uv may compile packages that have no wheel");
             }

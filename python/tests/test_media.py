@@ -1,0 +1,173 @@
+"""URLs in requests. Whatever the guard does, these tests reach only their own server."""
+
+import http.server
+import os
+import socket
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cohort.serving import media, pipelines
+from cohort.serving.formats import Refused
+from cohort.serving.hub.sentences import Sentences
+
+LINK_LOCAL = [
+    "169.254.7.7",
+    "169.254.7.7.",
+    "169.254.1799",
+    "2851997447",
+    "0xa9fe0707",
+    "0251.0376.7.7",
+    "%31%36%39.254.7.7",
+    "169\u3002254\u30027\u30027",
+    "files.test@169.254.7.7:8080",
+    "[::ffff:169.254.7.7]",
+    "[::ffff:a9fe:707]",
+    "[64:ff9b::a9fe:707]",
+    "[2002:a9fe:707::1]",
+    "[FE80::7]",
+    "[fe80::7%25lo]",
+    "inner.test",
+    "mixed.test",
+]
+
+
+class Files(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.paths.append(self.path)
+        target = "/loop" if self.path == "/loop" else self.path.partition("?to=")[2]
+        self.send_response(302 if target else 200)
+        self.send_header("Location", target)
+        self.send_header("Content-Length", "9" if self.path == "/cut" else "6")
+        self.end_headers()
+        self.wfile.write(b"pixels")
+
+
+@pytest.fixture(autouse=True)
+def server(monkeypatch):
+    """A server on loopback, a resolver without DNS, and sockets that connect nowhere else."""
+    server = http.server.HTTPServer(("127.0.0.1", 0), Files)
+    server.url = f"http://files.test:{server.server_port}"
+    server.paths = []
+    server.lookups = []
+    names = {
+        "files.test": ["127.0.0.1"],
+        "inner.test": ["169.254.7.7"],
+        "mixed.test": ["127.0.0.1", "169.254.7.7"],
+    }
+    real_lookup = socket.getaddrinfo
+    real_connect = socket.socket.connect
+
+    def lookup(host, port, *_, **__):
+        server.lookups.append(host)
+        options = {"type": socket.SOCK_STREAM, "flags": socket.AI_NUMERICHOST}
+        return [real_lookup(address, port, **options)[0] for address in names.get(host, [host])]
+
+    def connect(self, address):
+        if address != server.server_address:
+            pytest.fail(f"the guard has let {address} pass")
+        real_connect(self, address)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lookup)
+    monkeypatch.setattr(socket.socket, "connect", connect)
+    for name in list(os.environ):
+        if name.lower().endswith("_proxy") or name == media.HOSTS_VARIABLE:
+            monkeypatch.delenv(name)
+
+    threading.Thread(target=server.serve_forever, args=(0.005,), daemon=True).start()
+    yield server
+    server.shutdown()
+    server.server_close()
+
+
+def predict(inputs, answer=lambda path: Path(path).read_bytes(), task="image-classification"):
+    def model(given):
+        return answer(given)
+
+    model.processor = object()
+    model.task = task
+    return pipelines.predict({"inputs": inputs}, model)
+
+
+@pytest.mark.parametrize(
+    ("host", "addresses", "rules", "is_allowed"),
+    [
+        ("a.test", ["10.0.0.1", "::1"], None, True),
+        ("a.test", ["169.254.169.254"], None, False),
+        ("a.test", ["fd00:ec2::254"], None, False),
+        ("a.test", ["100.100.100.200"], None, False),
+        ("a.test", ["169.254.7.7"], ["a.test", "0.0.0.0/0"], False),
+        ("a.test", ["8.8.8.8"], [], False),
+        ("a.test", ["8.8.8.8"], ["public"], True),
+        ("a.test", ["8.8.8.8", "::ffff:127.0.0.1"], ["public"], False),
+        ("a.test", [], ["public"], False),
+        ("a.test", ["10.1.2.3"], ["public", "10.1.0.0/16"], True),
+        ("B.a.test.", [], ["*.a.test"], True),
+        ("ba.test", ["8.8.8.8"], ["*.a.test", "a.test"], False),
+    ],
+)
+def test_the_rules(host, addresses, rules, is_allowed):
+    assert (media.refusal(host, addresses, rules) is None) == is_allowed
+
+
+@pytest.mark.parametrize("host", LINK_LOCAL)
+def test_link_local_addresses_are_refused_also_after_a_redirect(server, host):
+    with pytest.raises(Refused, match="link-local"):
+        predict(f"HTTPS://{host}/a.png")
+    with pytest.raises(Refused, match="link-local"):
+        predict(f"{server.url}/?to=http://{host}/a.png")
+    assert len(server.paths) == 1
+
+
+def test_other_urls_work_until_the_setting_restricts_them(server, monkeypatch):
+    assert predict(f"{server.url}/?to=/a b.png") == b"pixels"
+    # A second look-up for a request could give another address.
+    assert server.lookups.count("files.test") == len(server.paths) == 2
+    assert not Path(predict(server.url, answer=str)).exists()
+
+    monkeypatch.setenv(media.HOSTS_VARIABLE, "public,files.test")
+    assert predict(server.url) == b"pixels"
+    with pytest.raises(Refused, match="media_hosts"):
+        predict(f"{server.url}/?to=http://127.0.0.1:{server.server_port}/")
+
+
+def test_a_proxy_is_asked_only_for_allowed_hosts(server, monkeypatch):
+    monkeypatch.setenv("http_proxy", server.url)
+    assert predict("http://far.test/a.png") == b"pixels"
+    for host in [*LINK_LOCAL, "169.254.7.7%2f.far.test"]:
+        with pytest.raises(Refused):
+            predict(f"http://{host}/")
+    assert server.paths == ["http://far.test/a.png"]
+
+
+def test_bad_downloads_are_refused(server, monkeypatch):
+    monkeypatch.setattr(media, "BYTES_MAX", 10)
+    for inputs, expected in [
+        ("tcp://inner.test:80", "expected an http"),
+        ("async:http://inner.test/", "expected an http"),
+        (f"{server.url}/?to=file://{__file__}", "expected an http"),
+        (f"{server.url}/loop", "redirects"),
+        (f"{server.url}/cut", "incomplete"),
+        ([server.url, server.url], "at most 10 bytes"),
+    ]:
+        with pytest.raises(Refused, match=expected):
+            predict(inputs)
+
+
+def test_texts_stay_texts_and_nested_urls_are_checked():
+    url = "http://inner.test/a.png"
+    assert predict({"question": url}, answer=dict) == {"question": url}
+    assert predict(url, answer=str, task="text-to-audio") == url
+    chat = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}]
+    with pytest.raises(Refused, match="link-local"):
+        predict({"text": chat})
+
+    sentences = Sentences("sentence-similarity", "model", {})
+    sentences.embedder = SimpleNamespace(modalities=["text"], encode=lambda texts, **_: texts)
+    assert sentences.embed([url]) == [url]
+    sentences.embedder.modalities.append("image")
+    assert sentences.embed(["http://inner.test/page"]) == ["http://inner.test/page"]
+    with pytest.raises(Refused, match="link-local"):
+        sentences.embed([url])

@@ -1,0 +1,105 @@
+//! Evicts cache entries in the background. Jobs and other programs fill the disk too, and a worker with a full disk gets no
+//! task that could make room.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use api::units::ByteSize;
+use nix::unistd::{setfsgid, setfsuid};
+use tracing::warn;
+
+use super::HostCache;
+use super::room::{CacheRoot, DiskSpace, KINDS};
+use crate::paths::descriptor;
+
+const DISK_INTERVAL: Duration = Duration::from_secs(2);
+/// Entries that were in use can have kept the caches above their limit.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(600);
+/// A little more than the health check of the worker's folder asks for.
+const WORKER_FREE_BYTES_MIN: u64 = 80 << 20;
+
+/// The cleaner's thread ends when this is dropped.
+pub(crate) struct CacheCleaner {
+    _stop: Sender<()>,
+}
+
+impl CacheCleaner {
+    /// `cache`: any of the host's caches. `limit`: `worker.cache_size`.
+    pub(crate) fn start(
+        cache: &HostCache,
+        worker_folder: &Path,
+        limit: Option<ByteSize>,
+    ) -> io::Result<Self> {
+        let host = CacheRoot(cache.0.with_file_name(""));
+        let worker_folder = worker_folder.to_owned();
+        let (stop, stopped) = mpsc::channel();
+
+        thread::Builder::new().name("cache-cleaner".into()).spawn(move || {
+            // A limit that was lowered applies at once.
+            let mut is_limit_due = limit.is_some();
+            let mut limited_at = Instant::now();
+            loop {
+                relieve_full_disks(&host, &worker_folder);
+                if is_limit_due {
+                    host.enforce_limits(limit);
+                    limited_at = Instant::now();
+                }
+                if stopped.recv_timeout(DISK_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+                is_limit_due = limited_at.elapsed() >= LIMIT_INTERVAL;
+            }
+        })?;
+        Ok(Self { _stop: stop })
+    }
+}
+
+fn relieve_full_disks(host: &CacheRoot, worker_folder: &Path) {
+    let mut has_evicted = false;
+    for cache in KINDS.map(|kind| host.0.join(kind)) {
+        let space = DiskSpace::of(&cache);
+        has_evicted |= space.is_critical() && host.free(&cache, space.reserve());
+    }
+
+    let space = DiskSpace::of(worker_folder);
+    if space.is_critical() || space.free < WORKER_FREE_BYTES_MIN {
+        let wanted = space.reserve().max(WORKER_FREE_BYTES_MIN);
+        has_evicted |= host.free(worker_folder, wanted);
+        for project in project_folders(worker_folder) {
+            has_evicted |= free_in_home(&project.join("home"), wanted).unwrap_or(false);
+            // The project's models belong to the worker.
+            has_evicted |= CacheRoot(project).free(worker_folder, wanted);
+        }
+    }
+
+    if has_evicted {
+        warn!("the disk is almost full: deleted unused cache entries");
+    }
+}
+
+fn project_folders(worker_folder: &Path) -> impl Iterator<Item = PathBuf> {
+    let projects = fs::read_dir(worker_folder.join("projects"));
+    projects.into_iter().flatten().flatten().map(|project| project.path())
+}
+
+/// Evicts with the file permissions of the project's user, who can put links anywhere in the home.
+fn free_in_home(home: &Path, bytes: u64) -> io::Result<bool> {
+    // The user cannot enter the folders above.
+    let opened = File::open(home)?;
+    let owner = opened.metadata()?;
+
+    let evicting = thread::Builder::new().spawn(move || {
+        // These calls affect only this thread. They report no error, so a second one reads the result.
+        setfsgid(owner.gid().into());
+        setfsuid(owner.uid().into());
+        let is_user = setfsuid(owner.uid().into()).as_raw() == owner.uid();
+
+        let home = descriptor(&opened);
+        is_user && CacheRoot(home.join(".cache/cohort")).free(&home, bytes)
+    })?;
+    Ok(evicting.join().unwrap_or(false))
+}

@@ -1,0 +1,118 @@
+//! The folders in which uv and pip keep downloads for Cohort. They are apart from the user's own, so that they can be emptied.
+//!
+//! uv neither flushes nor verifies its cache, and reuses a damaged file even after `--refresh`. So a marker with the boot id
+//! exists while the folder may have unflushed files, and a marker of another boot has the whole folder emptied.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use nix::unistd::syncfs;
+
+use super::LOCK_INTERVAL;
+use super::entry::{create_lock_file, lock_if_unused};
+use crate::exec::container::deletion::delete_changes;
+
+/// The names of the two folders, among the environments.
+pub(in crate::exec) const UV_DOWNLOADS: &str = "uv";
+pub(in crate::exec) const PIP_DOWNLOADS: &str = "pip";
+/// Shared by all installers. uv takes this lock itself, too.
+const LOCK: &str = ".lock";
+const MARKER_PREFIX: &str = ".unflushed-";
+
+/// The cache of one installer.
+pub(in crate::exec) struct DownloadCache(pub(in crate::exec) PathBuf);
+
+/// Keeps a [`DownloadCache`] from being emptied. The last lease to be dropped flushes it.
+pub(in crate::exec) struct DownloadLease {
+    lock: File,
+    marker: PathBuf,
+}
+
+impl DownloadCache {
+    /// Prepares the folder for an installer.
+    pub(in crate::exec) fn lease(&self) -> io::Result<DownloadLease> {
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let marker = self.marker(boot_id.trim());
+        let lock = create_lock_file(&self.lock_path())?;
+
+        lock.lock_shared()?;
+        while self.has_other_marker(&marker)? {
+            lock.unlock()?;
+            // With a shared home, the marker can be that of another host which is still installing.
+            if lock.try_lock().is_err() {
+                std::thread::sleep(LOCK_INTERVAL);
+            } else if self.has_other_marker(&marker)? {
+                self.empty()?;
+            }
+            lock.unlock()?;
+            lock.lock_shared()?;
+        }
+
+        self.write_marker(&marker)?;
+        let _ = lock.set_modified(SystemTime::now());
+        Ok(DownloadLease { lock, marker })
+    }
+
+    /// Makes the next lease begin with an empty folder.
+    pub(in crate::exec) fn mark_damaged(&self) -> io::Result<()> {
+        self.write_marker(&self.marker("damaged"))
+    }
+
+    pub(super) fn lock_path(&self) -> PathBuf {
+        self.0.join(LOCK)
+    }
+
+    /// Empties the folder unless it is in use. Returns whether that has deleted anything.
+    pub(super) fn evict(&self) -> bool {
+        // Earlier releases had no lock in pip's folder.
+        let _ = create_lock_file(&self.lock_path());
+        let Some(_lock) = lock_if_unused(&self.lock_path()) else { return false };
+        self.contents().is_ok_and(|paths| !paths.is_empty()) && self.empty().is_ok()
+    }
+
+    /// The folder itself stays, because containers have it mounted. The caller holds the exclusive lock.
+    fn empty(&self) -> io::Result<()> {
+        // A half-deleted package would look complete. A disk that has no room for the marker needs the deletion anyway.
+        let _ = self.mark_damaged();
+        for path in self.contents()?.iter().filter(|path| !is_marker(path)) {
+            fs::remove_file(path).or_else(|_| delete_changes(path))?;
+        }
+
+        syncfs(File::open(&self.0)?)?;
+        self.contents()?.iter().try_for_each(fs::remove_file)
+    }
+
+    /// Everything but the lock and the tag by which uv recognises its cache.
+    fn contents(&self) -> io::Result<Vec<PathBuf>> {
+        let paths = fs::read_dir(&self.0)?.flatten().map(|child| child.path());
+        Ok(paths.filter(|path| !path.ends_with(LOCK) && !path.ends_with("CACHEDIR.TAG")).collect())
+    }
+
+    fn marker(&self, suffix: &str) -> PathBuf {
+        self.0.join(format!("{MARKER_PREFIX}{suffix}"))
+    }
+
+    fn write_marker(&self, marker: &Path) -> io::Result<()> {
+        File::create(marker)?;
+        File::open(&self.0)?.sync_all()
+    }
+
+    fn has_other_marker(&self, own: &Path) -> io::Result<bool> {
+        Ok(self.contents()?.iter().any(|path| is_marker(path) && path != own))
+    }
+}
+
+impl Drop for DownloadLease {
+    fn drop(&mut self) {
+        let is_last = self.lock.unlock().is_ok() && self.lock.try_lock().is_ok();
+        if is_last && syncfs(&self.lock).is_ok() {
+            let _ = fs::remove_file(&self.marker);
+        }
+    }
+}
+
+fn is_marker(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(MARKER_PREFIX))
+}

@@ -1,0 +1,152 @@
+//! One entry of a host's cache on the disk.
+//!
+//! ```text
+//! NAME           made by one process
+//! NAME/complete  the seal: the entry's size, written after its files have reached the disk. Earlier releases left it empty
+//! NAME.lock      held exclusively while the entry is made or deleted, and shared by its users; its time is the last use
+//! NAME.old       the entry of an earlier release, while it is being replaced
+//! ```
+
+use std::collections::HashSet;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::syncfs;
+use serde::{Deserialize, Serialize};
+
+use super::Recipe;
+use crate::exec::container::deletion::delete_changes;
+use crate::host::folder::write_durably;
+
+const SEAL: &str = "complete";
+
+pub(super) struct Entry {
+    pub(super) folder: PathBuf,
+    pub(super) lock_path: PathBuf,
+}
+
+pub(super) enum EntryState {
+    /// Absent, incomplete or unusable.
+    Missing,
+    /// An earlier release has completed it, but a power cut may have taken some of its data.
+    Unflushed,
+    /// Smaller than when it was sealed.
+    Shrunk,
+    Sealed,
+}
+
+/// The size of a folder with all that is below it.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct FolderSize {
+    /// The lengths of its files.
+    content_bytes: u64,
+    /// The blocks that it takes.
+    pub(super) disk_bytes: u64,
+}
+
+impl FolderSize {
+    pub(super) fn of(folder: &Path) -> Self {
+        Self::without(folder, &mut HashSet::new())
+    }
+
+    /// Leaves out the blocks of the hard-linked files in `counted`, and adds this folder's to that set.
+    pub(super) fn without(folder: &Path, counted: &mut HashSet<(u64, u64)>) -> Self {
+        let mut size = Self::default();
+        let seal = folder.join(SEAL);
+        let mut pending = vec![folder.to_owned()];
+        while let Some(folder) = pending.pop() {
+            for child in fs::read_dir(folder).into_iter().flatten().flatten() {
+                let Ok(metadata) = child.metadata() else { continue };
+                if metadata.is_dir() {
+                    pending.push(child.path());
+                } else if child.path() != seal {
+                    size.content_bytes = size.content_bytes.saturating_add(metadata.len());
+                }
+                if metadata.nlink() == 1 || counted.insert(file_id(&metadata)) {
+                    size.disk_bytes += metadata.blocks() * 512;
+                }
+            }
+        }
+        size
+    }
+}
+
+impl Entry {
+    pub(super) fn new(cache: &Path, name: &str) -> Self {
+        Self { folder: cache.join(name), lock_path: cache.join(format!("{name}.lock")) }
+    }
+
+    pub(super) fn backup(&self) -> PathBuf {
+        self.lock_path.with_extension("old")
+    }
+
+    pub(super) fn open_lock(&self) -> io::Result<File> {
+        create_lock_file(&self.lock_path)
+    }
+
+    /// Whether an open lock file still has its name. After an eviction, other processes lock a new one.
+    pub(super) fn has_lock_file(&self, lock: &File) -> bool {
+        match (lock.metadata(), self.lock_path.metadata()) {
+            (Ok(opened), Ok(named)) => file_id(&opened) == file_id(&named),
+            _ => false,
+        }
+    }
+
+    pub(super) fn state(&self, recipe: &Recipe) -> EntryState {
+        if !self.folder.join(SEAL).exists() || !(recipe.is_usable)(&self.folder) {
+            return EntryState::Missing;
+        }
+        let Some(sealed) = self.sealed_size() else { return EntryState::Unflushed };
+        if recipe.is_fresh && FolderSize::of(&self.folder).content_bytes < sealed.content_bytes {
+            return EntryState::Shrunk;
+        }
+        EntryState::Sealed
+    }
+
+    pub(super) fn sealed_size(&self) -> Option<FolderSize> {
+        serde_json::from_slice(&fs::read(self.folder.join(SEAL)).ok()?).ok()
+    }
+
+    /// Flushes the files to the disk, and only then marks the entry as complete.
+    pub(super) fn seal(&self) -> io::Result<()> {
+        // One call is much quicker than an fsync for each of some 10,000 files.
+        syncfs(File::open(&self.folder)?)?;
+        let size = FolderSize::of(&self.folder);
+        write_durably(&self.folder.join(SEAL), &serde_json::to_vec(&size)?)
+    }
+
+    /// Deletes the seal first, so that an interrupted deletion leaves nothing that looks complete.
+    pub(super) fn delete_files(&self) -> io::Result<()> {
+        if !self.folder.is_symlink() && fs::remove_file(self.folder.join(SEAL)).is_ok() {
+            File::open(&self.folder)?.sync_all()?;
+        }
+        delete_changes(&self.folder)
+    }
+
+    /// Deletes the entry unless it is in use. Returns whether it has.
+    pub(super) fn evict(&self) -> bool {
+        let Some(lock) = lock_if_unused(&self.lock_path) else { return false };
+        self.has_lock_file(&lock)
+            && self.delete_files().is_ok()
+            && delete_changes(&self.backup()).is_ok()
+            && fs::remove_file(&self.lock_path).is_ok()
+    }
+}
+
+/// NFS needs read access for a shared lock, and write access for an exclusive one.
+pub(super) fn create_lock_file(path: &Path) -> io::Result<File> {
+    fs::create_dir_all(path.with_file_name(""))?;
+    File::options().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+/// Locks an existing file exclusively, without waiting.
+pub(super) fn lock_if_unused(path: &Path) -> Option<File> {
+    let lock = File::options().read(true).write(true).open(path).ok()?;
+    lock.try_lock().is_ok().then_some(lock)
+}
+
+fn file_id(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}

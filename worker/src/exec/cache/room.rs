@@ -1,0 +1,212 @@
+//! Keeps the caches of one user within their limits, and makes room on their disk. The least recently used entry goes first,
+//! whatever its kind.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use api::units::ByteSize;
+use nix::sys::statvfs::statvfs;
+
+use super::downloads::{DownloadCache, PIP_DOWNLOADS, UV_DOWNLOADS};
+use super::entry::{Entry, FolderSize, lock_if_unused};
+
+const ENVIRONMENTS: &str = "environments";
+const ADDED: &str = "added";
+/// The folders with entries. Nothing else below the root is ever deleted.
+pub(super) const KINDS: [&str; 6] = [ENVIRONMENTS, ADDED, "modules", "images", "models", "builds"];
+/// Entries of one kind that stay, besides those in use. Thousands of tiny ones would slow down every installation.
+const ENTRIES_MAX: usize = 32;
+const RESERVE_BYTES_MAX: u64 = 5 << 30;
+
+/// The space on a file system, in bytes. All zero if it does not tell.
+#[derive(Default)]
+pub(super) struct DiskSpace {
+    size: u64,
+    used: u64,
+    pub(super) free: u64,
+}
+
+impl DiskSpace {
+    /// `path` need not exist yet.
+    pub(super) fn of(path: &Path) -> Self {
+        let Some(disk) = path.ancestors().find_map(|path| statvfs(path).ok()) else {
+            return Self::default();
+        };
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let size = bytes(disk.blocks());
+
+        // Environments have so many small files that the inodes can run out first.
+        let bytes_per_inode = size.checked_div(disk.files()).filter(|bytes| *bytes > 0);
+        let free_by_inodes =
+            bytes_per_inode.map_or(u64::MAX, |bytes| disk.files_available().saturating_mul(bytes));
+        Self {
+            size,
+            used: size.saturating_sub(bytes(disk.blocks_free())),
+            free: bytes(disk.blocks_available()).min(free_by_inodes),
+        }
+    }
+
+    /// The room that new entries leave for checkpoints and logs.
+    pub(super) fn reserve(&self) -> u64 {
+        (self.size / 10).min(RESERVE_BYTES_MAX)
+    }
+
+    /// Whether the disk is as good as full.
+    pub(super) fn is_critical(&self) -> bool {
+        self.free < self.reserve() / 5
+    }
+}
+
+/// Something that can be evicted.
+enum Candidate {
+    Entry(Entry),
+    Downloads(DownloadCache),
+}
+
+impl Candidate {
+    fn folder(&self) -> &Path {
+        match self {
+            Self::Entry(entry) => &entry.folder,
+            Self::Downloads(downloads) => &downloads.0,
+        }
+    }
+
+    fn lock_path(&self) -> PathBuf {
+        match self {
+            Self::Entry(entry) => entry.lock_path.clone(),
+            Self::Downloads(downloads) => downloads.lock_path(),
+        }
+    }
+
+    fn last_use(&self) -> Option<SystemTime> {
+        self.lock_path().metadata().and_then(|metadata| metadata.modified()).ok()
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.lock_path().exists() && lock_if_unused(&self.lock_path()).is_none()
+    }
+
+    fn is_entry_of(&self, kind: &str) -> bool {
+        matches!(self, Self::Entry(entry) if entry.folder.with_file_name("").ends_with(kind))
+    }
+
+    /// Its size, including the files that it shares with others.
+    fn estimated_bytes(&self) -> u64 {
+        let sealed = match self {
+            Self::Entry(entry) => entry.sealed_size(),
+            Self::Downloads(_) => None,
+        };
+        sealed.unwrap_or_else(|| FolderSize::of(self.folder())).disk_bytes
+    }
+
+    fn evict(&self) -> bool {
+        match self {
+            Self::Entry(entry) => entry.evict(),
+            Self::Downloads(downloads) => downloads.evict(),
+        }
+    }
+}
+
+/// The folder that contains the caches of all kinds.
+pub(super) struct CacheRoot(pub(super) PathBuf);
+
+impl CacheRoot {
+    /// `None` if `cache` is only a temporary folder.
+    pub(super) fn containing(cache: &Path) -> Option<Self> {
+        let is_kind = KINDS.iter().any(|kind| cache.ends_with(kind));
+        cache.parent().filter(|_| is_kind).map(|root| Self(root.to_owned()))
+    }
+
+    /// Evicts entries on the disk of `path` until `bytes` are free there. Returns whether it has evicted any.
+    pub(super) fn free(&self, path: &Path, bytes: u64) -> bool {
+        let is_short = || DiskSpace::of(path).free < bytes;
+        if !is_short() {
+            return false;
+        }
+
+        let mut has_evicted = false;
+        for candidate in self.eviction_order() {
+            if device_of(candidate.folder()) == device_of(path) && is_short() {
+                has_evicted |= candidate.evict();
+            }
+        }
+        has_evicted
+    }
+
+    /// Evicts entries until the caches take at most `limit`, by default a quarter of their disk.
+    pub(super) fn enforce_limits(&self, limit: Option<ByteSize>) {
+        let candidates = self.eviction_order();
+        for kind in KINDS {
+            let unused = candidates.iter().filter(|it| it.is_entry_of(kind) && !it.is_in_use());
+            for candidate in unused.rev().skip(ENTRIES_MAX) {
+                candidate.evict();
+            }
+        }
+
+        // The folder of a kind can be a link to a larger disk.
+        let mut disks = Vec::from(KINDS.map(|kind| self.0.join(kind)));
+        disks.sort_by_cached_key(|path| device_of(path));
+        disks.dedup_by_key(|path| device_of(path));
+        let disks = Vec::from_iter(disks.iter().map(|path| DiskSpace::of(path)));
+        let default_limit = disks.iter().map(|disk| disk.size / 4).sum();
+        let limit = limit.map_or(default_limit, |limit| limit.0);
+
+        // Two upper bounds usually spare the walk through every file.
+        if disks.iter().map(|disk| disk.used).sum::<u64>() <= limit
+            || candidates.iter().map(Candidate::estimated_bytes).sum::<u64>() <= limit
+        {
+            return;
+        }
+
+        // A shared file counts for the last entry to go, because only that eviction frees it.
+        let mut counted = HashSet::new();
+        let mut kept_bytes = 0;
+        let mut is_over_limit = |candidate: &&Candidate| {
+            kept_bytes += FolderSize::without(candidate.folder(), &mut counted).disk_bytes;
+            kept_bytes > limit
+        };
+        for candidate in candidates.iter().rev().skip_while(|it| !is_over_limit(it)) {
+            candidate.evict();
+        }
+    }
+
+    /// All entries: the least recently used first, and those in use last.
+    fn eviction_order(&self) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for cache in KINDS.map(|kind| self.0.join(kind)) {
+            for child in fs::read_dir(&cache).into_iter().flatten().flatten() {
+                let file_name = child.file_name();
+                let name = file_name.to_str().and_then(|name| name.strip_suffix(".lock"));
+                let name = name.filter(|name| !matches!(*name, "" | "." | ".."));
+                candidates.extend(name.map(|name| Candidate::Entry(Entry::new(&cache, name))));
+            }
+        }
+        for name in [UV_DOWNLOADS, PIP_DOWNLOADS] {
+            let folder = self.0.join(ENVIRONMENTS).join(name);
+            if folder.is_dir() && !folder.is_symlink() {
+                candidates.push(Candidate::Downloads(DownloadCache(folder)));
+            }
+        }
+        candidates.sort_by_cached_key(|candidate| (candidate.is_in_use(), candidate.last_use()));
+
+        // Environments are hard links into uv's cache, so deleting them frees nothing until that is gone.
+        let uv_folder = self.0.join(ENVIRONMENTS).join(UV_DOWNLOADS);
+        let uv = candidates.iter().position(|it| it.folder() == uv_folder && !it.is_in_use());
+        let first_environment =
+            candidates.iter().position(|it| it.is_entry_of(ENVIRONMENTS) || it.is_entry_of(ADDED));
+        if let (Some(uv), Some(first)) = (uv, first_environment)
+            && first < uv
+        {
+            candidates[first..=uv].rotate_right(1);
+        }
+        candidates
+    }
+}
+
+/// The file system on which a path is, or would be created.
+fn device_of(path: &Path) -> Option<u64> {
+    path.ancestors().find_map(|path| path.metadata().ok()).map(|metadata| metadata.dev())
+}

@@ -1,0 +1,149 @@
+//! Finds installed packages that a power cut has damaged, by comparing their files with the `RECORD` of each package.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use super::bytecode::compile_bytecode;
+use crate::exec::cache::Integrity;
+use crate::exec::cache::downloads::{DownloadCache, UV_DOWNLOADS};
+use crate::exec::container::deletion::delete_changes;
+use crate::exec::{ExecError, HostCache, file_error};
+
+/// A file system loses whole blocks.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Runs `install` for a folder. If uv's cache turns out to be damaged, runs it once more with an empty one.
+pub(super) fn install_intact(
+    environments: &HostCache,
+    folder: &Path,
+    install: impl Fn(&Path) -> Result<(), ExecError>,
+) -> Result<(), ExecError> {
+    let downloads = DownloadCache(environments.0.join(UV_DOWNLOADS));
+    let result = install(folder);
+    let is_damaged = match result {
+        Ok(()) => inspect(folder) == Integrity::Damaged,
+        Err(_) => has_damaged_wheel(&downloads.0),
+    };
+    if !is_damaged || downloads.mark_damaged().is_err() {
+        return result;
+    }
+
+    eprintln!("cluster: this host's package cache is damaged: downloading the packages again");
+    delete_changes(folder).map_err(file_error(folder))?;
+    install(folder)
+}
+
+/// Checks an environment. No record describes its bytecode, so an intact one is compiled again.
+pub(super) fn inspect_and_recompile(environment: &Path) -> Integrity {
+    let integrity = inspect(environment);
+    if integrity == Integrity::Intact {
+        compile_bytecode(environment);
+    }
+    integrity
+}
+
+/// Checks an environment, or a cache entry with added packages.
+fn inspect(entry: &Path) -> Integrity {
+    let settings = entry.join("pyvenv.cfg");
+    if settings.exists() && is_blank(&settings) {
+        return Integrity::Damaged;
+    }
+
+    let sites = children(&entry.join("lib")).map(|python| python.join("site-packages"));
+    let sites = sites.chain([entry.join("site")]).filter(|site| site.is_dir());
+    sites.map(|site| inspect_site(&site)).max().unwrap_or(Integrity::Unknown)
+}
+
+fn inspect_site(site: &Path) -> Integrity {
+    // Several packages can install a file of the same name.
+    let mut sizes = HashMap::<String, Vec<u64>>::new();
+    for package in dist_infos(site) {
+        if is_blank(&package.join("METADATA")) || is_blank(&package.join("RECORD")) {
+            return Integrity::Damaged;
+        }
+        for line in fs::read_to_string(package.join("RECORD")).unwrap_or_default().lines() {
+            let fields = Vec::from_iter(line.rsplitn(3, ','));
+            if let [size, _hash, path] = fields[..]
+                && !path.ends_with("/RECORD")
+                && !path.ends_with(".pyc")
+            {
+                let path = path.trim_matches('"').to_owned();
+                sizes.entry(path).or_default().extend(size.parse::<u64>());
+            }
+        }
+    }
+
+    let files = sizes.iter().map(|(path, sizes)| inspect_file(&site.join(path), sizes));
+    files.max().unwrap_or(Integrity::Intact)
+}
+
+fn inspect_file(path: &Path, recorded_sizes: &[u64]) -> Integrity {
+    let Ok(metadata) = path.metadata() else { return Integrity::Unknown };
+    let length = metadata.len();
+
+    let is_short = recorded_sizes.iter().min().is_some_and(|size| length < *size);
+    let is_cut_off = is_short && length.is_multiple_of(BLOCK_BYTES);
+    let is_code = path.extension().is_some_and(|suffix| suffix == "py" || suffix == "so");
+    if is_cut_off || (is_code && length > 0 && is_blank(path)) {
+        Integrity::Damaged
+    } else if recorded_sizes.contains(&length) {
+        Integrity::Intact
+    } else {
+        // Some wheels have a wrong or incomplete record.
+        Integrity::Unknown
+    }
+}
+
+/// Whether uv has unpacked a wheel whose description is lost. It then calls the wheel invalid.
+fn has_damaged_wheel(uv_cache: &Path) -> bool {
+    let is_archive = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("archive-"))
+    };
+    let wheels = children(uv_cache).filter(is_archive).flat_map(|archive| children(&archive));
+    let mut packages = wheels.flat_map(|wheel| dist_infos(&wheel));
+    packages.any(|package| ["METADATA", "WHEEL"].iter().any(|name| is_blank(&package.join(name))))
+}
+
+/// Whether a file is empty or begins with a zero, as one does whose data never reached the disk.
+fn is_blank(path: &Path) -> bool {
+    let mut first = [0];
+    File::open(path)
+        .and_then(|mut file| file.read(&mut first))
+        .is_ok_and(|read| read == 0 || first == [0])
+}
+
+fn dist_infos(site: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    children(site).filter(|path| path.extension().is_some_and(|suffix| suffix == "dist-info"))
+}
+
+fn children(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|child| child.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lost_blocks_count_as_damage() {
+        let entry = tempfile::tempdir().expect("a folder");
+        let site = entry.path().join("lib/python3.12/site-packages");
+        fs::create_dir_all(site.join("a-1.dist-info")).expect("created");
+
+        for (record, content, expected) in [
+            ("a.py,sha256=x,4\r\na-1.dist-info/RECORD,,\r\n", "pass", Integrity::Intact),
+            ("a.py,sha256=x,4\na.py,sha256=y,0\n", "", Integrity::Intact),
+            ("a.py,sha256=x,9\n", "pass", Integrity::Unknown),
+            ("a.py,,\n", "", Integrity::Unknown),
+            ("a.py,sha256=x,4\n", "", Integrity::Damaged),
+            ("a.py,sha256=x,4\n", "\0\0\0\0", Integrity::Damaged),
+            ("", "pass", Integrity::Damaged),
+        ] {
+            fs::write(site.join("a-1.dist-info/RECORD"), record).expect("written");
+            fs::write(site.join("a.py"), content).expect("written");
+            assert_eq!(inspect(entry.path()), expected, "{record:?}, {content:?}");
+        }
+    }
+}
