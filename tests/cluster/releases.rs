@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::common::network::own_network;
 use crate::common::{
-    ask, ask_json, eventually, repository, roles, run, scratch, start, status, up_with_slots,
+    ask, ask_json, command, eventually, json_lines, repository, roles, run, scratch, start, status,
+    up_with_slots,
 };
 use crate::sagemaker::python;
 
@@ -107,11 +108,46 @@ fn keeps_the_lifecycle(folder: &Path, expected: &Value) {
     ask(dir, &["audit", "--verify"]).expect_code(0);
 }
 
+/// The key of each project's member still works, and shows only that project's job.
+fn keeps_the_projects(folder: &Path, expected: &Value) {
+    let dir = &folder.join(".cohort");
+    for project in ["vision", "speech"] {
+        let key = std::fs::read_to_string(folder.join(format!("{project}.key"))).expect("a key");
+        let as_member = |words: &[&str]| run(command(dir, words).env("COHORT_KEY", &key));
+
+        let jobs = json_lines(&as_member(&["--json", "jobs", "--all"]).expect_code(0).stdout);
+        let ids = Value::from_iter(jobs.iter().map(|job| job["id"].clone()));
+        assert_eq!(ids, expected[project]["jobs"]);
+        let log = as_member(&["logs", "twin"]).expect_code(0).stdout;
+        assert!(log.contains(&format!("{project} has a secret of 7 letters")), "{log}");
+        as_member(&["job", "digits"]).expect_code(6);
+    }
+}
+
+/// A program's checkpoint, an image in the registry, and the scheduled backups.
+fn keeps_images_and_backups(folder: &Path, expected: &Value) {
+    let dir = &folder.join(".cohort");
+    ask(dir, &["checkpoint", "verify", "in-place"]).expect_code(0);
+    if cfg!(target_arch = "x86_64") {
+        let ran = ask(dir, &["run", "--image", "hello:1"]).expect_code(0);
+        assert!(ran.stdout.contains("hello"), "{ran:?}");
+    }
+
+    let schedule = ask_json(dir, &["get", "backup-schedule"]).expect_code(0).last_json();
+    assert_kept(&expected["schedule"][0], &schedule["spec"]["keep"], "the backup schedule");
+    let check = ["restore", "backups", "--key-file", "backup.key", "--check"];
+    run(command(dir, &check).current_dir(folder)).expect_code(0);
+}
+
 fn opens(folder: &Path) {
     let dir = &folder.join(".cohort");
     let expected = std::fs::read(folder.join("expected.json")).expect("in the archive");
     let expected: Value = serde_json::from_slice(&expected).expect("JSON");
     let up = up_with_slots(dir, 4, &[]);
+    if expected["team"].is_object() {
+        keeps_the_projects(folder, &expected["team"]);
+        ask(dir, &["roles", "off"]).expect_code(0);
+    }
     if expected["sagemaker"] == true {
         let listed = ask_json(dir, &["endpoints"]).expect_code(0).stdout;
         let adder = listed.lines().find(|line| line.contains(r#""name":"adder""#));
@@ -123,6 +159,9 @@ fn opens(folder: &Path) {
 
     if expected["lifecycle"].is_object() {
         keeps_the_lifecycle(folder, &expected["lifecycle"]);
+    }
+    if expected["more"].is_object() {
+        keeps_images_and_backups(folder, &expected["more"]);
     }
 
     assert_eq!(status(dir, "digits")["phase"], "succeeded");
@@ -168,11 +207,8 @@ fn the_folder_of_2e51e9c_opens_its_job_resumes_and_its_model_is_served() {
     opens(unpack_and_move("2e51e9c").path());
 }
 
-#[test]
-fn the_folder_of_a4043d3_opens_with_its_archive_and_its_whole_lifecycle() {
-    let folder = &*scratch();
-    unpack("a4043d3", folder);
-    // Its jobs are in the archive, whose checksums cover the paths of their data. So the data go there, and stay for other runs.
+/// The checksums of archived jobs cover the paths of their data. So the data go to [`HOME`], and stay for other runs.
+fn provide_data(folder: &Path) {
     let home = Path::new(std::str::from_utf8(HOME).expect("UTF-8"));
     std::fs::create_dir_all(home).expect("a folder");
     for name in ["train.csv.gz", "validation.csv.gz"] {
@@ -182,6 +218,21 @@ fn the_folder_of_a4043d3_opens_with_its_archive_and_its_whole_lifecycle() {
             copy.persist(home.join(name)).expect("renamed");
         }
     }
+}
+
+#[test]
+fn the_folder_of_a4043d3_opens_with_its_archive_and_its_whole_lifecycle() {
+    let folder = &*scratch();
+    unpack("a4043d3", folder);
+    provide_data(folder);
+    opens(folder);
+}
+
+#[test]
+fn the_folder_of_db08755_opens_with_its_projects_images_and_backups() {
+    let folder = &*scratch();
+    unpack("db08755", folder);
+    provide_data(folder);
     opens(folder);
 }
 

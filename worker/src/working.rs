@@ -1,5 +1,7 @@
 //! Trials, and the runs of schedules and triggers, work in the user's folder at the same time. So each writes to a folder of
-//! its own (`tree.rs`), and its changes reach the user's folder when it ends (`merge.rs`).
+//! its own (`tree.rs`), and its changes reach the user's folder when it ends (`merge.rs`). A file crosses earlier if a run
+//! waits for it (`signals.rs`), or starts a job that may read it (`publish.rs`). Of several trials' versions, the best one stays
+//! in the folder (`best.rs`).
 //!
 //! The workers of a cluster share a *ledger* for each user's folder:
 //!
@@ -11,6 +13,8 @@
 //!    lock                     shared by the tasks of the run
 //!    start.json               what the user's folder had when the run started
 //!    appended                 the files that it has opened for appending (`appends.rs`)
+//!    synced.json              the files that it has published or received (`synced.rs`)
+//!    requests, published      how its clients ask for that, and whether they have
 //!    upper                    what the run has written; without an overlay, `copy` has all that it sees
 //!    mask                     what it does not see of the user's folder, or sees as a link; it links to a temporary folder
 //!    folder, copies           links for the clients that the run starts, to the user's folder and to `kept/RUN`
@@ -18,11 +22,18 @@
 //! ```
 
 mod appends;
+mod best;
+mod compare;
 mod journal;
 mod merge;
 mod moves;
+mod publish;
+mod reads;
 mod signals;
+mod synced;
 mod tree;
+mod view;
+mod watcher;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -30,7 +41,7 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::Sender;
+use std::sync::mpsc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::TaskId;
@@ -40,7 +51,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use self::appends::Watching;
-use self::journal::Journal;
+use self::best::Objective;
+pub use self::best::{ContestedFile, keep_best_files};
+use self::watcher::Watcher;
 use crate::exec::container::delete_changes;
 use crate::exec::namespace;
 use crate::tasks::run_folder::notes::Notes;
@@ -84,6 +97,16 @@ struct Start {
     is_overlay: bool,
     /// By relative paths. Of a large folder, only those nearest to its top.
     found: BTreeMap<String, Found>,
+    /// What a trial is ranked by.
+    #[serde(default)]
+    objective: Option<Objective>,
+}
+
+impl Start {
+    /// `own`: the run's folder in the ledger. `None`: its process has not come so far.
+    fn read(own: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(own.join(START)).ok()?).ok()
+    }
 }
 
 /// Nanoseconds since 1970.
@@ -111,6 +134,11 @@ impl Found {
     fn is_like(&self, file: &Metadata) -> bool {
         (self.bytes, self.modified) == (file.len(), Self::of(file).modified)
     }
+
+    /// Whether a file is this one, and has not changed.
+    fn is_same(&self, file: &Metadata) -> bool {
+        self.inode == file.ino() && self.is_like(file)
+    }
 }
 
 /// A task that uses the folder.
@@ -118,7 +146,10 @@ pub(crate) struct WorkingUse {
     of: Working,
     lock: File,
     _watching: Option<Watching>,
-    _signals: Option<Sender<()>>,
+    watcher: Watcher,
+    /// The last values that its process has reported.
+    metrics: BTreeMap<String, f64>,
+    is_completed: bool,
 }
 
 impl Working {
@@ -142,9 +173,8 @@ impl Working {
     /// For a process that starts beside others of its run: it works in their copy, or else in a new one.
     pub(crate) fn joining(self) -> Self {
         let is_shared = |own: &PathBuf| {
-            let start = || serde_json::from_slice::<Start>(&fs::read(own.join(START)).ok()?).ok();
             own.file_stem().is_some_and(|id| *id == *self.run.id)
-                && start().is_some_and(|start| !start.is_overlay)
+                && Start::read(own).is_some_and(|start| !start.is_overlay)
         };
         let shared = self.runs().into_iter().find(is_shared);
         Self { own: shared.unwrap_or_else(|| self.own.with_extension(&self.process)), ..self }
@@ -170,6 +200,7 @@ impl Working {
         let _alone = self.lock()?;
         // A worker may have ended before its runs. That is no fault of this one.
         let _ = self.merge_ended(notes);
+        self.restore_own_versions()?;
         fs::create_dir_all(&self.own)?;
         let lock = File::create(self.own.join("lock"))?;
         lock.lock_shared()?;
@@ -178,21 +209,33 @@ impl Working {
             // Another process of the run may have made it.
             let _ = symlink(target, self.own.join(name));
         }
-        let (watching, signals) =
-            (self.watch_appends(notes.clone()), self.watch_signals(notes.clone()));
-        Ok(WorkingUse { _watching: watching.ok(), _signals: signals.ok(), of: self, lock })
+
+        let (events, received) = mpsc::channel();
+        let watching = self.watch_appends(events.clone(), notes.clone());
+        let watcher = Watcher::start(self.clone(), events, received, notes.clone())?;
+        Ok(WorkingUse {
+            of: self,
+            lock,
+            _watching: watching.ok(),
+            watcher,
+            metrics: BTreeMap::new(),
+            is_completed: false,
+        })
     }
 
     fn lock(&self) -> io::Result<File> {
-        fs::create_dir_all(&self.ledger)?;
-        let file = File::create(self.ledger.join("lock"))?;
-        file.lock().map(|()| file)
+        lock_ledger(&self.ledger)
     }
 
     /// The folders of the runs that have started, and are not merged.
     fn runs(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.ledger.join("runs")).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).collect()
+    }
+
+    /// The ids of these runs.
+    fn running_ids(&self) -> Vec<String> {
+        self.runs().iter().filter_map(|own| Some(own.file_stem()?.to_str()?.to_owned())).collect()
     }
 
     /// Merges the runs that no task uses. Fails if the changes of this one are among them, and do not all arrive.
@@ -202,8 +245,7 @@ impl Working {
             if File::open(own.join("lock")).is_ok_and(|lock| lock.try_lock().is_err()) {
                 continue;
             }
-            let start = fs::read(own.join(START)).ok();
-            if let Some(start) = start.and_then(|json| serde_json::from_slice::<Start>(&json).ok())
+            if let Some(start) = Start::read(&own)
                 && let Err(error) = merge::merge(self, &own, &start, notes)
             {
                 let kept = self.ledger.join("kept").join(own.file_name().unwrap_or_default());
@@ -241,19 +283,31 @@ impl Working {
 }
 
 impl WorkingUse {
+    /// Sets the result by which a trial is ranked. Call this before [`Self::end`].
+    pub(crate) fn set_result(&mut self, metrics: BTreeMap<String, f64>, is_completed: bool) {
+        self.metrics = metrics;
+        self.is_completed = is_completed;
+    }
+
     /// The process has ended. If it was the last one of its run, the changes reach the user's folder. It blocks.
     pub(crate) fn end(self, notes: &Notes) -> io::Result<()> {
+        // The watcher takes the ledger's lock, too.
+        self.watcher.stop();
         let _alone = self.of.lock()?;
         // A child that another thread has just forked has the descriptor, too.
         self.lock.unlock()?;
-        self.of.merge_ended(notes)
+
+        let objective = Start::read(&self.of.own).and_then(|start| start.objective);
+        let score = objective.and_then(|it| it.score(&self.metrics, self.is_completed));
+        let merged = self.of.merge_ended(notes);
+        merged.and(self.of.promote_best(score, notes))
     }
 }
 
-/// The files in `folder` that several children of the record `parent` have replaced, by their relative paths. `cluster`:
-/// the folder of a cluster on this machine.
-pub fn replaced_by_several(cluster: &Path, folder: &Path, parent: &str) -> Vec<String> {
-    Journal::read(&ledger(cluster, folder)).replaced_by_several(parent)
+fn lock_ledger(ledger: &Path) -> io::Result<File> {
+    fs::create_dir_all(ledger)?;
+    let file = File::create(ledger.join("lock"))?;
+    file.lock().map(|()| file)
 }
 
 fn ledger(cluster: &Path, folder: &Path) -> PathBuf {

@@ -11,7 +11,7 @@ use crate::ids::{Rank, TaskId};
 /// The worker's folder for copies of training data.
 pub const SCRATCH_VARIABLE: &str = "COHORT_SCRATCH";
 
-/// Set for a program whose changes to its working folder are its own until it ends. It names a folder with the next three.
+/// Set for a program whose changes to its working folder are its own until it ends. It names a folder with the next five.
 pub const APART_VARIABLE: &str = "COHORT_APART";
 /// A link to its working folder.
 pub const APART_FOLDER: &str = "folder";
@@ -19,6 +19,21 @@ pub const APART_FOLDER: &str = "folder";
 pub const APART_WRITTEN: &str = "upper";
 /// A link to the place for copies that outlive it.
 pub const APART_COPIES: &str = "copies";
+/// A folder for requests to its worker. A client creates an empty file with the extension [`SYNC_PUBLISH`] or
+/// [`SYNC_REFRESH`]. The worker writes the answer into that file, and deletes it. The answer is the JSON of a
+/// `Result<Vec<String>, String>`, with the relative paths that could not be published.
+pub const APART_REQUESTS: &str = "requests";
+/// Exists once the program's changes have been published before its end.
+pub const APART_PUBLISHED: &str = "published";
+/// Asks to copy the program's changes to the user's folder now.
+pub const SYNC_PUBLISH: &str = "publish";
+/// Asks to show the program what its jobs have written to the user's folder.
+pub const SYNC_REFRESH: &str = "refresh";
+
+/// For a trial with a private working folder: the metric that its search minimizes.
+pub const MINIMIZE_VARIABLE: &str = "COHORT_MINIMIZE";
+/// For a trial with a private working folder: the metric that its search maximizes.
+pub const MAXIMIZE_VARIABLE: &str = "COHORT_MAXIMIZE";
 
 /// Longest value of `TF_CONFIG`. Linux allows 128 KiB.
 const TF_CONFIG_BYTES_MAX: usize = 100_000;

@@ -1,11 +1,16 @@
 //! Work that a trial or a scheduled run submits. What that run has written to its working folder is not there yet for
-//! others, so the work would read the former version of a file. It gets a copy of such data, or is refused.
+//! others, so the work would read the former version of a file. It gets a copy of such data. For any other use, the worker
+//! first publishes the run's changes in the user's folder.
 
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
 
 use api::protocol::command::Command;
-use api::protocol::environment::{APART_COPIES, APART_FOLDER, APART_WRITTEN};
+use api::protocol::environment::{
+    APART_COPIES, APART_FOLDER, APART_PUBLISHED, APART_REQUESTS, APART_VARIABLE, APART_WRITTEN,
+    SYNC_PUBLISH, SYNC_REFRESH,
+};
 use api::spec::Spec;
 use api::spec::transform::KIND_TRANSFORM;
 use serde_json::Value;
@@ -16,10 +21,14 @@ const COPIED_BYTES_MAX: u64 = 1 << 30;
 const NO_INPUTS: [&str; 4] = ["folder", "origin", "output", "outputs"];
 /// Members with addresses to which the program may as well write. What it wrote to a copy would be lost.
 const UNKNOWN_USE: [&str; 4] = ["argv", "environment", "hyperparameters", "shell"];
+/// How long the worker may take to copy a run's files.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3600);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The working folder of the run to which this process belongs.
 #[derive(Clone, Debug)]
 pub(crate) struct Apart {
+    own: PathBuf,
     folder: PathBuf,
     /// Has what the run has written, by the same relative paths.
     written: PathBuf,
@@ -31,7 +40,7 @@ impl Apart {
     pub(crate) fn at(own: &Path) -> Option<Self> {
         let link = |name: &str| fs::read_link(own.join(name)).ok();
         let (folder, copies) = (link(APART_FOLDER)?, link(APART_COPIES)?);
-        Some(Self { folder, written: own.join(APART_WRITTEN), copies })
+        Some(Self { own: own.to_owned(), folder, written: own.join(APART_WRITTEN), copies })
     }
 
     /// The command with the addresses of copies. `None`: it starts no work now.
@@ -48,38 +57,72 @@ impl Apart {
         };
         let mut json = serde_json::to_value(command)?;
         let former = json.clone();
-        self.adapt_value(&mut json, may_copy)?;
+        let mut needed = Vec::new();
+        self.adapt_value(&mut json, may_copy, &mut needed)?;
+        if !needed.is_empty() {
+            self.publish(&needed)?;
+        }
         Ok((json != former).then(|| serde_json::from_value(json)).transpose()?)
     }
 
-    fn adapt_value(&self, value: &mut Value, may_copy: bool) -> io::Result<()> {
+    /// Publishes the run's changes. Fails if the work would get another run's version of a `needed` path.
+    fn publish(&self, needed: &[PathBuf]) -> io::Result<()> {
+        for withheld in ask_worker(&self.own, SYNC_PUBLISH)? {
+            let file = self.folder.join(withheld);
+            let conflict = format!(
+                "this run has written `{}`, but its jobs would find the version that another run still uses; give \
+                 each run's file its own name, or pass it with --data",
+                file.display()
+            );
+            if needed.iter().any(|path| *path != self.folder && file.starts_with(path)) {
+                return Err(io::Error::other(conflict));
+            }
+            eprintln!("warning: {conflict}");
+        }
+        Ok(())
+    }
+
+    /// Adds the paths that the work reads in the user's folder itself to `needed`.
+    fn adapt_value(
+        &self,
+        value: &mut Value,
+        may_copy: bool,
+        needed: &mut Vec<PathBuf>,
+    ) -> io::Result<()> {
         match value {
             Value::String(uri) => {
                 let path = uri.strip_prefix("file://").map(Path::new);
                 let Some(path) = path.and_then(|path| self.changed(path)) else { return Ok(()) };
-                if !may_copy {
-                    return Err(refusal(&path));
+                if may_copy && let Some(copy) = self.copy(&path)? {
+                    let slash = if uri.ends_with('/') { "/" } else { "" };
+                    *uri = format!("file://{}{slash}", copy.display());
+                } else {
+                    needed.push(path);
                 }
-                let (copy, slash) = (self.copy(&path)?, if uri.ends_with('/') { "/" } else { "" });
-                *uri = format!("file://{}{slash}", copy.display());
                 Ok(())
             }
-            Value::Array(all) => all.iter_mut().try_for_each(|it| self.adapt_value(it, may_copy)),
+            Value::Array(all) => {
+                all.iter_mut().try_for_each(|it| self.adapt_value(it, may_copy, needed))
+            }
             Value::Object(members) => {
                 // A command that is sent along with its folder has the run's files.
                 let is_sent = members.get("source").is_some_and(|it| !it.is_null());
                 let folder = members.get("folder").and_then(Value::as_str).filter(|_| !is_sent);
-                let words = members.get("argv").and_then(Value::as_array).into_iter().flatten();
-                let words = words.filter_map(Value::as_str).flat_map(|it| it.split(['=', ' ']));
-                let mut named =
-                    words.filter_map(|word| self.changed(&Path::new(folder?).join(word)));
-                if let Some(file) = named.find(|path| path.is_file()) {
-                    return Err(refusal(&file));
+                // Nor does one that runs in the run's own copy of the folder need them published.
+                if let Some(folder) = folder.map(Path::new).filter(|it| !it.starts_with(&self.own))
+                {
+                    // A program can open any file, also one that its arguments do not name.
+                    needed.push(self.folder.clone());
+                    let words = members.get("argv").and_then(Value::as_array).into_iter().flatten();
+                    let words = words.filter_map(Value::as_str).flat_map(|it| it.split(['=', ' ']));
+                    let named = words.filter_map(|word| self.changed(&folder.join(word)));
+                    needed.extend(named.filter(|path| path.is_file()));
                 }
+
                 let mut inputs =
                     members.iter_mut().filter(|(name, _)| !NO_INPUTS.contains(&name.as_str()));
                 inputs.try_for_each(|(name, it)| {
-                    self.adapt_value(it, may_copy && !UNKNOWN_USE.contains(&name.as_str()))
+                    self.adapt_value(it, may_copy && !UNKNOWN_USE.contains(&name.as_str()), needed)
                 })
             }
             _ => Ok(()),
@@ -94,13 +137,14 @@ impl Apart {
         (own.exists() && !is_empty).then_some(path)
     }
 
-    fn copy(&self, path: &Path) -> io::Result<PathBuf> {
+    /// `None`: it is too large for a copy.
+    fn copy(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         fs::create_dir_all(&self.copies)?;
         let folder = tempfile::Builder::new().prefix("submitted-").tempdir_in(&self.copies)?;
         let (to, mut room) =
             (folder.path().join(path.file_name().unwrap_or_default()), COPIED_BYTES_MAX);
         if self.copies.starts_with(path) || !copy_within(path, &to, &mut room)? {
-            return Err(refusal(path));
+            return Ok(None);
         }
         let _ = folder.keep();
         eprintln!(
@@ -108,16 +152,43 @@ impl Apart {
             path.display(),
             to.display()
         );
-        Ok(to)
+        Ok(Some(to))
     }
 }
 
-fn refusal(path: &Path) -> io::Error {
-    io::Error::other(format!(
-        "this run has written `{}`, and others find that only when the run ends; give its search, schedule or trigger \
-         --shared-folder",
-        path.display()
-    ))
+/// In a trial or scheduled run that has started jobs: shows it what they have written to its working folder. It blocks,
+/// and prints a warning if it fails.
+pub fn refresh_working_folder() {
+    if let Some(own) = std::env::var_os(APART_VARIABLE).map(PathBuf::from)
+        && own.join(APART_PUBLISHED).exists()
+        && let Err(error) = ask_worker(&own, SYNC_REFRESH)
+    {
+        eprintln!("warning: {error}");
+    }
+}
+
+/// Sends a request as [`APART_REQUESTS`] describes, and waits for the answer.
+fn ask_worker(own: &Path, action: &str) -> io::Result<Vec<String>> {
+    let ask = || -> io::Result<Vec<String>> {
+        let suffix = format!(".{action}");
+        let request =
+            tempfile::Builder::new().suffix(&suffix).tempfile_in(own.join(APART_REQUESTS))?;
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        while request.path().exists() {
+            if Instant::now() > deadline {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            thread::sleep(SYNC_POLL_INTERVAL);
+        }
+        let answer: Result<Vec<String>, String> = serde_json::from_reader(request.as_file())?;
+        answer.map_err(io::Error::other)
+    };
+    ask().map_err(|error| {
+        io::Error::other(format!(
+            "cannot share this run's working folder with its jobs: {error}; give its search, schedule or trigger \
+             --shared-folder"
+        ))
+    })
 }
 
 /// Copies a file or folder, and follows links. Returns whether there was enough `room`.

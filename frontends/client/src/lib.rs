@@ -27,6 +27,7 @@ mod stream;
 mod team;
 mod waits;
 
+pub use apart::refresh_working_folder;
 pub use client::ClusterClient;
 pub use coordinator_core::kinds::experiment::Experiment;
 pub use entry::Entry;

@@ -7,9 +7,8 @@ use super::table::{Columns, quoted};
 
 /// The rows that tell the separator and the header.
 const FIRST_ROWS: u64 = 200;
-/// A cell with more words or letters is rather a text than the name of a column.
-const NAME_WORDS_MAX: usize = 4;
-const NAME_CHARS_MAX: usize = 40;
+const FIRST_ROW_NOTE: &str =
+    "the first row is taken for a record; if it is a header, say `--header yes`";
 
 /// An open table.
 pub(super) struct Rows {
@@ -26,29 +25,11 @@ fn joined<'a>(cells: impl Iterator<Item = &'a str>) -> String {
     cells.map(quoted).collect::<Vec<_>>().join(",")
 }
 
-/// Whether the first cell of a column of texts shows that it is no name. `below`: another cell of the column.
-fn is_like(first: &str, below: &str) -> bool {
-    let words = |text: &str| text.split_whitespace().count();
-    let is_sentence = first.contains(['!', '！', '。']) || words(first) > 1 && first.ends_with('.');
-    let without_digits = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
-    let has_digits = |text: &str| text.contains(|it: char| it.is_ascii_digit());
-    words(first) > NAME_WORDS_MAX
-        || first.chars().count() > NAME_CHARS_MAX
-        || is_sentence
-        || (words(first) > 2 && words(below) > 2)
-        || ["@", "://"].iter().any(|mark| first.contains(mark) && below.contains(mark))
-        // Such as `u1` above `u2`.
-        || (has_digits(first) && has_digits(below) && without_digits(first) == without_digits(below))
-}
-
-/// Whether the header that was guessed for a table of texts is a record like the others.
-fn begins_with_record(table: &Table, first: &[String]) -> Result<bool, String> {
-    let mut is_record = first.iter().any(|cell| is_like(cell, ""));
-    table.for_each_row(|row| {
-        is_record |= first.iter().zip(row.typed_cells()).any(|(own, below)| is_like(own, below));
-        Ok(())
-    })?;
-    Ok(is_record)
+/// Reads the first rows as text. `names`: the column names that show a header.
+fn first_rows(source: &Source, names: Vec<String>, options: &Options) -> Result<Table, String> {
+    let options =
+        Options { names, limit: Some(FIRST_ROWS), rest: Some(Type::Text), ..options.clone() };
+    Table::open(vec![source.clone()], &options)
 }
 
 impl Rows {
@@ -59,22 +40,20 @@ impl Rows {
         model: Option<&Inputs>,
     ) -> Result<Self, String> {
         let header = batch.header.map(|header| header != Header::No);
-        let mut options = Options { is_request: true, header, ..Options::default() };
+        let mut options = Options { is_request: true, is_file: true, header, ..Options::default() };
         options.read_content_type(batch.content_type.as_deref().unwrap_or_default());
         let (filter, mut notes) = (batch.input_filter.as_ref(), Vec::new());
         // The width of the file says nothing about a model that gets only some of its columns.
         if model.is_none() || filter.is_some() {
             let named = model.iter().filter(|it| it.layout.has_header);
             let names = named.flat_map(|it| &it.layout.columns).map(|it| it.name.clone()).collect();
-            let (limit, rest) = (Some(FIRST_ROWS), Some(Type::Text));
-            let first = Options { names, limit, rest, ..options.clone() };
-            let first = Table::open(vec![source.clone()], &first)?;
+            let first = first_rows(source, names, &options)?;
             if let Some(part) = first.parts.first() {
-                let is_row = part.is_header_guessed
-                    && begins_with_record(&first, part.header.as_deref().unwrap_or_default())?;
+                // An answer too many is easier to notice than a record without one.
+                let is_row = part.is_header_guessed;
                 if is_row {
-                    notes.push("the first row is taken for a record; if it is a header, say `--header yes`".into());
-                } else if first.notes.iter().any(|note| note.contains("is taken for the header")) {
+                    notes.push(FIRST_ROW_NOTE.into());
+                } else if part.is_header_ambiguous {
                     return Err(format!(
                         "{}: its first row could be a record or the names of the columns: say `--header yes` or \
                          `--header no`",
@@ -103,6 +82,14 @@ impl Rows {
         let Some(part) = table.parts.first() else {
             return Ok(Self { table, names: None, clean: None, notes });
         };
+        let is_positional = filter.is_none() && model.is_some_and(|it| !it.layout.has_header);
+        if is_positional && header.is_none() && part.header.is_none() {
+            let first = first_rows(source, Vec::new(), &Options { like: None, ..options.clone() });
+            if first.is_ok_and(|first| first.parts.iter().any(|it| it.is_header_guessed)) {
+                notes.push(FIRST_ROW_NOTE.into());
+            }
+        }
+
         let columns = || table.layout.columns.iter().zip(&part.places).enumerate();
         let folders =
             columns().filter(|(_, it)| model.is_some() && matches!(it.1, Place::Partition(_)));
@@ -265,6 +252,9 @@ mod tests {
             ("this is a very good film\nbad\n", "|this is a very good film|bad"),
             ("u1,good\nu22,bad\n", "|u1,good|u22,bad"),
             ("a good film\ndull\nnot for me\n", "|a good film|dull|not for me"),
+            ("anna,good\nben,bad\n", "|anna,good|ben,bad"),
+            ("a,2020,2021\nb,1,2\nc,3,4\n", "|a,2020,2021|b,1,2|c,3,4"),
+            ("a,b\n1,2\n,\n,\n", "a,b|1,2"),
             ("Loved it!\nbad\n", "|Loved it!|bad"),
             ("ann@a.example,new\nbo@b.example,old\n", "|ann@a.example,new|bo@b.example,old"),
         ] {
@@ -273,8 +263,6 @@ mod tests {
         for (saved, expected) in [
             ("1,2\n3,4\n\n3\n", "line 4 has 1 cells, expected 2"),
             ("a;b\n1,234;2\n7;3\n", "can be read in two ways"),
-            ("user,review\nu1,good\nu2,bad\n", "say `--header yes` or `--header no`"),
-            ("col1,review text\nu1,a good film\n", "say `--header yes` or `--header no`"),
             ("id,2020\n1,5\n", "say `--header yes` or `--header no`"),
         ] {
             let found = read(saved, json!({}), None);

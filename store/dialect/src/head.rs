@@ -237,6 +237,8 @@ enum Verdict {
     Names,
     /// With the reason, for a note.
     Guessed(&'static str),
+    /// Only its years set it apart from the rows.
+    Years,
     /// Nothing tells, because all cells are texts.
     Texts,
     Row,
@@ -286,6 +288,7 @@ fn verdict(line: &Line, below: &[Line], options: &Options) -> Verdict {
             Verdict::Names
         }
         () if is_asked => Verdict::Row,
+        () if are_years && words == 0 => Verdict::Years,
         () if are_years => Verdict::Guessed("its numbers are years"),
         () if words > 0 && (words >= values || counts(cells.iter())) => {
             Verdict::Guessed("it has texts above numbers")
@@ -311,8 +314,10 @@ pub(crate) struct Head {
     pub(crate) separator: u8,
     pub(crate) width: usize,
     pub(crate) names: Option<Vec<String>>,
-    /// Whether the names could as well be a row of texts.
+    /// Whether the names could as well be a row: they are texts above texts, or years above numbers.
     pub(crate) is_guessed: bool,
+    /// Whether the names contain numbers, and are unlike the rows too.
+    pub(crate) is_ambiguous: bool,
     /// Whether the last cell of all first rows is empty.
     pub(crate) ends_empty: bool,
     /// The line and the byte at which the rows begin.
@@ -360,6 +365,9 @@ impl Head {
             Verdict::Guessed(reason) => {
                 notes.push(format!("{shown} is taken for the header: {reason}"))
             }
+            Verdict::Years => {
+                notes.push(format!("{shown} is taken for the header: its numbers are years"))
+            }
             Verdict::Texts => {
                 notes.push(format!("{shown} is taken for the header, although all cells are texts"))
             }
@@ -393,7 +401,8 @@ impl Head {
             (Some(row), _) if width > 1 || header.is_none() => (row.number, row.offset),
             (_, last) => last.map_or(start, |at| lines[at].end),
         };
-        it.is_guessed = matches!(found, Verdict::Texts);
+        it.is_guessed = matches!(found, Verdict::Texts | Verdict::Years);
+        it.is_ambiguous = matches!(found, Verdict::Guessed(_));
         it.names = header.map(|at| std::mem::take(&mut lines[at].cells));
         if let Some(names) = &mut it.names {
             // NumPy writes its header as a comment.

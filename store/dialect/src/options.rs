@@ -58,6 +58,8 @@ pub struct Options {
     pub only: Option<Vec<usize>>,
     /// Every record needs an answer, so rows of empty cells stay.
     pub is_request: bool,
+    /// With `is_request`: the records come from a saved file, so totals and empty rows at its end are skipped.
+    pub is_file: bool,
     /// The text is clean, and nothing in it is guessed or skipped.
     pub is_exact: bool,
     /// For rows with another number of cells.

@@ -71,8 +71,10 @@ pub struct Part {
     pub least: usize,
     /// The names as it has them.
     pub header: Option<Vec<String>>,
-    /// Whether the header could as well be a row of texts.
+    /// Whether the header could as well be a row: it has texts above texts, or years above numbers.
     pub is_header_guessed: bool,
+    /// Whether the header contains numbers, and is unlike the rows too.
+    pub is_header_ambiguous: bool,
     /// One for each column of the table.
     pub places: Vec<Place>,
     pub(crate) ends_empty: bool,
@@ -139,6 +141,7 @@ impl Part {
             least: 0,
             header: None,
             is_header_guessed: false,
+            is_header_ambiguous: false,
             places: Vec::new(),
             ends_empty: false,
             declared: Vec::new(),
@@ -209,10 +212,20 @@ impl Part {
             width,
             names: header,
             is_guessed: is_header_guessed,
+            is_ambiguous: is_header_ambiguous,
             ends_empty,
             start,
         } = head;
-        Ok(Self { separator, width, header, is_header_guessed, ends_empty, start, ..it })
+        Ok(Self {
+            separator,
+            width,
+            header,
+            is_header_guessed,
+            is_header_ambiguous,
+            ends_empty,
+            start,
+            ..it
+        })
     }
 
     /// Finds the format, and makes a text of about `limit` rows.

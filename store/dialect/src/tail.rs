@@ -1,7 +1,7 @@
 //! What stands below the rows of a table: totals, footers, and rows without cells.
 
 use crate::excerpt;
-use crate::form::{TOTALS, is_missing, is_total, is_value};
+use crate::form::{TOTALS, is_missing, is_text, is_total, is_value};
 use crate::number::number;
 use crate::part::{Block, Part};
 use crate::source::Format;
@@ -71,6 +71,21 @@ pub(crate) fn has_tail(part: &Part) -> bool {
         && (part.header.is_some() || !options.is_request)
 }
 
+/// Whether the caller matches answers to rows by position, so that no row may be left out. A workbook is always a saved file.
+fn answers_every_row(part: &Part) -> bool {
+    part.options.is_request && !part.options.is_file && part.format == Format::Csv
+}
+
+/// Whether a line cannot be a record: it lacks cells, or has a text where the rows above have numbers or dates.
+fn is_malformed(part: &Part, (_, cells): &Last, above: &[Last]) -> bool {
+    let has_only_values = |at: usize| {
+        let column = || above.iter().filter_map(|row| row.1.get(at));
+        column().any(|cell| is_value(cell)) && !column().any(|cell| is_text(cell))
+    };
+    cells.len() < part.least
+        || cells.iter().enumerate().any(|(at, cell)| is_text(cell) && has_only_values(at))
+}
+
 /// Whether the last block of a part may end with something that is no row.
 pub(crate) fn is_doubtful(part: &Part, block: &Block) -> bool {
     let lines = block.text.split_inclusive(|byte| *byte == b'\n').rev();
@@ -116,12 +131,17 @@ pub(crate) fn end_of(
     if !has_tail(part) || rows.is_empty() {
         return Ok(None);
     }
+    let may_skip =
+        |row: &Last, above: &[Last]| !answers_every_row(part) || is_malformed(part, row, above);
+    let empty = empty.filter(|_| !answers_every_row(part));
+
     // A spreadsheet leaves several. A single one is more likely a record whose values are all missing.
     let mut end = empty.filter(|(first, last)| part.width > 1 && first < last).map(|it| it.0);
     notes.extend(end.map(|line| format!("the rows without cells from line {line} on are skipped")));
     while let [above @ .., last] = rows
         && !above.is_empty()
         && is_footer(part, last, above)
+        && may_skip(last, above)
     {
         notes.push(format!(
             "below the rows, line {} (`{}`) is skipped",
@@ -163,7 +183,7 @@ pub(crate) fn end_of(
         true => matches > 0 && (is_most || !part.options.is_earlier),
         false => is_most && matches + usize::from(has_gap) >= 2 && !part.options.is_earlier,
     };
-    if is_totals {
+    if is_totals && may_skip(row, above) {
         notes.push(format!(
             "line {} is skipped: it has the totals, which are the sums of the other rows",
             row.0

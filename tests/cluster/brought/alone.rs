@@ -293,21 +293,19 @@ fn a_trial_renames_as_in_the_folder_itself_or_is_told_why_not() {
 }
 
 #[test]
-fn a_trial_that_may_wait_for_a_file_is_told_how_to_see_it() {
+fn a_trial_gets_the_users_file_for_which_it_waits() {
     let folder = &*scratch();
     shell(folder, "mkdir user");
     let script =
-        "if [ $1 = 1 ]; then touch ../waits; until [ -e ../told ]; do sleep 0.05; done; fi";
+        "if [ $1 = 1 ]; then until [ -e go ]; do touch ../waits; sleep 0.05; done; mv go went; fi";
     std::thread::scope(|scope| {
         scope.spawn(|| {
             eventually("the trial", || folder.join("waits").exists().then_some(()));
             shell(folder, "touch user/go");
-            let said = "created `go` since this run began; if it waits for such a file, it needs --shared-folder";
-            eventually("the note", || shell(folder, LOGS).contains(said).then_some(()));
-            shell(folder, "touch told");
         });
         trials(folder, "1,2", script);
     });
+    assert!(folder.join("user/went").exists());
 }
 
 #[test]
@@ -317,7 +315,7 @@ fn files_that_trials_write_and_then_append_to_get_a_warning() {
     let script = r"printf 'x\n%s\n' $1 > preds.csv; echo x > head.csv
                    for it in preds head log; do echo $1 >> $it.csv; done";
     let (said, _) = trials(folder, "1,2", script);
-    assert_eq!(shell(folder, "cd user; cat preds.csv head.csv log.csv"), "x 2 2 x 1 2 1 2");
+    assert_eq!(shell(folder, "cd user; cat preds.csv head.csv log.csv"), "x 1 1 x 1 2 1 2");
     assert!(said.contains("`preds.csv`") && said.contains("`head.csv`"), "{said}");
     assert!(!said.contains("`log.csv`"), "{said}");
 }
@@ -358,24 +356,22 @@ fn steps_are_alone_on_s3_and_with_roles() {
 }
 
 #[test]
-fn the_job_of_a_trial_gets_its_new_data_or_is_refused() {
+fn the_job_of_a_trial_gets_its_new_files() {
     let folder = &*scratch();
     let dir = &folder.join("c");
     let _up = up_with_slots(dir, 2, &[]);
     shell(folder, "mkdir user; echo monday > user/rows");
-    let script = r#"echo tuesday > rows; echo true > new.sh
+    let script = r#"echo tuesday > rows; echo "cp rows ../ran" > new.sh
         start() { "$COHORT_PROGRAM" --dir ../c run "$@"; }
         start --data rows=rows -- sh -c 'cp "$CLUSTER_DATA_ROWS" ../read'
-        start -e OUT=file://$PWD/rows -- true || touch ../refused
-        start -- sh new.sh 2> ../said || echo loss1"#;
+        start -e OUT=file://$PWD/rows -- sh -c 'cp "${OUT#file://}" ../named'
+        start -- sh new.sh && echo loss1"#;
     fs::write(folder.join("user/trial.sh"), script).expect("written");
     let words =
         "tune --param x=1,2 --trials 1 --minimize loss --metric loss=loss(.) -- sh trial.sh {x}";
     run(command(dir, &Vec::from_iter(words.split(' '))).current_dir(folder.join("user")))
         .expect_code(0);
-    assert_eq!(shell(folder, "cat read refused"), "tuesday");
-    let said = shell(folder, "cat said");
-    assert!(said.contains("new.sh`, and others find that only when the run ends"), "{said}");
+    assert_eq!(shell(folder, "cat read named ran"), "tuesday tuesday tuesday");
 }
 
 #[test]

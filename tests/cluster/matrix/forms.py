@@ -48,6 +48,8 @@ class Form:
     is_refused: bool = False
     # Columns that the clean table lacks.
     more: list = field(default_factory=list)
+    # The rows at its end that are skipped in a file, and answered in a request.
+    trailing_rows: int = 0
 
     def content_type(self):
         return TYPES.get(self.ending, "text/csv")
@@ -131,8 +133,8 @@ def forms():
         "quotes": Form(text(quoting=csv.QUOTE_ALL)),
         "a separator at the end": Form(text(end=",\n")),
         # What stands around the table.
-        "totals": Form(text([*ROWS, totals()]), says="total|sums"),
-        "bare separators": Form(clean + ",,,,,\n,,,,,\n"),
+        "totals": Form(text([*ROWS, totals()]), says="total|sums", trailing_rows=1),
+        "bare separators": Form(clean + ",,,,,\n,,,,,\n", trailing_rows=2),
         "titles": Form("Sales of the spring,,,,,\n,,,,,\n" + clean),
         "comments": Form("# exported\n# by the shop\n" + clean),
         "sep=": Form("sep=;\n" + text(separator=";")),

@@ -137,7 +137,7 @@ def request_to(model):
         except urllib.error.HTTPError as error:
             assert error.code == 400, (error.code, error.read())
             raise Refused(error.read().decode()) from None
-        return answers, said
+        return answers[: len(answers) - form.trailing_rows], said
 
     return request
 

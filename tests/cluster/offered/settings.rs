@@ -82,7 +82,9 @@ fn warned(stderr: &str) -> Vec<&str> {
 #[test]
 fn the_files_of_each_release_are_accepted() {
     let retired = ["worker.algorithms", "parallel.reduction", "recovery.join_behind_above"];
-    for (release, retired) in [("ffd6ef9", &retired[..]), ("2e51e9c", &[]), ("a4043d3", &[])] {
+    for (release, retired) in
+        [("ffd6ef9", &retired[..]), ("2e51e9c", &[]), ("a4043d3", &[]), ("db08755", &[])]
+    {
         let (folder, files) = (scratch(), repository("tests/releases/settings").join(release));
         let (dir, job) = (folder.join("cluster"), folder.join("job.toml"));
         fs::copy(files.join("job.toml"), &job).expect("copied");

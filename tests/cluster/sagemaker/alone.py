@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import re
 import socket
 import tempfile
 import uuid
@@ -42,6 +43,23 @@ with (
     log = str(cluster("logs", "second"))
     for said in (f"`{in_home}/rows`", f"`{given}/rows`", "ends with it"):
         assert said in log, log
+    kept = re.findall("for up to a week in `(.*?)`", log)[0]
+    same(pathlib.Path(f"{kept}{in_home}/rows").read_text(), "job\n")
+
+# Results persist in a folder that the request names, and in the host's data folders.
+can_write_srv = os.access("/srv", os.W_OK)
+with (
+    tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as named,
+    tempfile.TemporaryDirectory(dir="/srv" if can_write_srv else "/tmp") as unnamed,
+):
+    script = f"mkdir $RESULTS; echo 1 > $RESULTS/scores; echo 2 > {unnamed}/scores"
+    variables = {"RESULTS": f"{named}/new", "WORK": f"/tmp/{NAME}"}
+    start("results", script=f"{script}; echo 3 > $WORK", Environment=variables)
+    end("results")
+    kept = re.findall("for up to a week in `(.*?)`", str(cluster("logs", "results")))[0]
+    same(pathlib.Path(f"{kept}/tmp/{NAME}").read_text(), "3\n")
+    same(pathlib.Path(named, "new/scores").read_text(), "1\n")
+    same(pathlib.Path(unnamed, "scores").read_text(), "2\n")
 
 # Other programs keep the folder of the host.
 with tempfile.NamedTemporaryFile(dir="/tmp") as file:

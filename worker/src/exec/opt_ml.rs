@@ -6,7 +6,9 @@
 
 mod config;
 mod data;
+mod dropped;
 mod mounts;
+mod persistent;
 mod root;
 mod scratch;
 mod variables;
@@ -89,9 +91,12 @@ impl OptMl {
     /// Its `changes`, in the folder with all that its process changes.
     pub(crate) const CHANGES: &str = "mounts";
 
-    /// Some files that a job has written to the host's folders, and that end with it. `changes`: all of its process.
-    pub(crate) fn dropped(changes: &Path) -> Vec<PathBuf> {
-        scratch::dropped(&changes.join(Self::CHANGES).join(SCRATCH))
+    /// Saves what a job has written to its private view of the host's folders, and returns a line for its log. It blocks.
+    /// `changes`: all of its process. `runs`: the folder with those of the worker's runs.
+    pub(crate) fn keep_dropped(changes: &Path, runs: &Path) -> Option<String> {
+        let process = changes.strip_prefix(runs).ok()?.to_string_lossy().replace("/changes/", "-");
+        let kept = runs.with_file_name("kept-files").join(process);
+        dropped::keep(&changes.join(Self::CHANGES).join(SCRATCH), &kept)
     }
 
     /// Fills the folder.
@@ -196,9 +201,9 @@ impl WrittenOptMl<'_> {
             kept.extend(of.passed.iter().cloned());
             let changes = of.changes.join(SCRATCH);
             let needs_root = of.processing.is_some() && root::is_needed(argv, &of.folder);
-            let (can_mount, request) = (private.is_ok(), of.request.to_string());
+            let can_mount = private.is_ok();
             is_in_root =
-                scratch::provide(&changes, can_mount, needs_root, &kept, request, environment)
+                scratch::provide(&changes, can_mount, needs_root, &kept, &of.request, environment)
                     .map_err(file_error(&changes))?;
         }
         let shown = private.and_then(|()| mounts::show(&of.folder, is_in_container));

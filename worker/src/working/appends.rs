@@ -8,17 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::Sender;
 use std::thread;
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::geteuid;
 use sha2::{Digest, Sha256};
 
-use super::Working;
+use super::reads::FirstUses;
+use super::view::{View, open_overlay_control};
+use super::watcher::Event;
+use super::{Start, Working};
 use crate::exec::namespace::upper;
 use crate::exec::seccomp::{Calls, FileCall, copy_descriptor};
 use crate::paths::normal;
@@ -49,23 +54,40 @@ impl Working {
         let accepted =
             connected.and_then(|mut worker| worker.read_exact(&mut [0]).map(|()| worker));
         let Ok(mut worker) = accepted else { return Ok(()) };
+
+        let is_overlay = Start::read(&self.own).is_some_and(|start| start.is_overlay);
+        let control = is_overlay.then(|| open_overlay_control(&self.folder).ok()).flatten();
+        worker.write_all(&control.as_ref().map_or(-1, AsRawFd::as_raw_fd).to_ne_bytes())?;
+        if worker.read_exact(&mut [0]).is_err() {
+            return Ok(());
+        }
+
         let Ok(calls) = Calls::of_files() else { return Ok(()) };
         worker.write_all(&calls.descriptor().to_ne_bytes())?;
         worker.read_exact(&mut [0])
     }
 
-    pub(super) fn watch_appends(&self, notes: Notes) -> io::Result<Watching> {
+    pub(super) fn watch_appends(
+        &self,
+        events: Sender<Event>,
+        notes: Notes,
+    ) -> io::Result<Watching> {
         let (address, own) = (self.address()?, self.clone());
         let listener = UnixListener::bind_addr(&address)?;
         // Without it, the merge goes by the names and the content of the files.
         thread::Builder::new()
             .name("appends".into())
-            .spawn(move || drop(own.answer(listener, &notes)))?;
+            .spawn(move || drop(own.answer(listener, &events, &notes)))?;
         Ok(Watching(address))
     }
 
     /// Returns when all processes that it watches have ended.
-    fn answer(&self, listener: UnixListener, notes: &Notes) -> io::Result<()> {
+    fn answer(
+        &self,
+        listener: UnixListener,
+        events: &Sender<Event>,
+        notes: &Notes,
+    ) -> io::Result<()> {
         let (mut process, _) = listener.accept()?;
         drop(listener);
         let peer = getsockopt(&process, PeerCredentials)?;
@@ -73,6 +95,15 @@ impl Working {
             return Ok(());
         }
         let (pid, mut number) = (peer.pid().cast_unsigned(), [0; 4]);
+        process.write_all(&[1])?;
+        process.read_exact(&mut number)?;
+        let control = copy_descriptor(pid, i32::from_ne_bytes(number)).ok();
+        if let Some(start) = Start::read(&self.own) {
+            let view = View::open(self, &start, pid, control).ok();
+            let first_uses = view.as_ref().and_then(|view| FirstUses::watch(self, view).ok());
+            let _ = events.send(Event::Started { start, view, first_uses });
+        }
+
         copy_descriptor(pid, libc::STDERR_FILENO)?;
         process.write_all(&[1])?;
         process.read_exact(&mut number)?;

@@ -7,19 +7,55 @@ use std::{fs, io};
 use api::spec::command::Apart;
 use serde::{Deserialize, Serialize};
 
-use super::{Run, Time, key};
+use super::{Found, Run, Time, key};
 
 const FILE: &str = "journal.json";
 /// The files that were written longest ago are forgotten.
 const FILES_MAX: usize = 100_000;
 /// The same for the additions to one file.
 const APPENDS_MAX: usize = 1_000;
+/// Above this number, the scores of trials without files are forgotten.
+const SCORES_MAX: usize = 10_000;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Journal {
     written: BTreeMap<String, Written>,
     /// When runs have added to a file, and its length before that.
     appended: BTreeMap<String, Vec<(Time, u64)>>,
+    /// The versions of each file that the trials of its last search have written.
+    #[serde(default)]
+    pub(super) versions: BTreeMap<String, Versions>,
+    /// The results of the trials.
+    #[serde(default)]
+    pub(super) scores: BTreeMap<String, Score>,
+}
+
+/// What the trials of one search have written at one path.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Versions {
+    pub(super) search: String,
+    /// The trials whose version is in the user's folder. Several can have written the same content.
+    pub(super) owners: Vec<String>,
+    /// That version. If the folder has anything else, somebody has changed it since.
+    pub(super) current: Found,
+    pub(super) kept: Vec<KeptVersion>,
+}
+
+/// A version in the ledger.
+#[derive(Serialize, Deserialize)]
+pub(super) struct KeptVersion {
+    pub(super) owners: Vec<String>,
+    /// Relative to the ledger.
+    pub(super) file: PathBuf,
+    /// A later trial has read it and written an update, so it never returns to the folder.
+    pub(super) is_superseded: bool,
+}
+
+/// The result of a trial. The better one is less.
+#[derive(Clone, Copy, PartialEq, PartialOrd, Serialize, Deserialize)]
+pub(super) struct Score {
+    pub(super) is_incomplete: bool,
+    pub(super) loss: f64,
 }
 
 /// The last time that a run has created or replaced a file.
@@ -49,6 +85,14 @@ impl Journal {
             self.written.retain(|_, written| written.time > oldest);
             self.appended.retain(|_, all| all.last().is_some_and(|(time, _)| *time > oldest));
         }
+        self.versions.retain(|path, _| self.written.contains_key(path));
+        if self.scores.len() > SCORES_MAX {
+            let owners = BTreeSet::from_iter(self.versions.values().flat_map(|versions| {
+                versions.kept.iter().flat_map(|kept| &kept.owners).chain(&versions.owners)
+            }));
+            self.scores.retain(|trial, _| owners.contains(trial));
+        }
+
         let draft = ledger.join("journal.new");
         fs::write(&draft, serde_json::to_vec(&self)?)?;
         fs::rename(draft, ledger.join(FILE))
@@ -56,6 +100,10 @@ impl Journal {
 
     pub(super) fn writer(&self, path: &Path) -> Option<&Written> {
         self.written.get(&key(path))
+    }
+
+    pub(super) fn all_written(&self) -> impl Iterator<Item = (&Path, &Written)> {
+        self.written.iter().map(|(path, written)| (Path::new(path), written))
     }
 
     pub(super) fn wrote(&mut self, path: &Path, written: Written) {

@@ -5,27 +5,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
-use std::io::{self, BufRead, BufReader, ErrorKind, Seek, SeekFrom};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nix::sys::statvfs::statvfs;
+use api::spec::command::Apart;
 
 use super::appends::appended;
+use super::compare::{Common, ends_line, has_rows, repeated_header};
 use super::journal::{Journal, Written};
-use super::tree::{copy_file, make_like, real_in};
-use super::{Found, MOVED, Start, Time, Working, is_database, key, time, time_of, upper_in};
+use super::synced::Synced;
+use super::tree::{changed, copy_file, has_room_for, make_like, move_file, real_in};
+use super::{Found, MOVED, Start, Time, Working, is_database, key, time_of, upper_in};
 use crate::exec::namespace::{hide, is_hidden, is_opaque};
 use crate::exec::start::copy_over;
 use crate::tasks::run_folder::notes::Notes;
 
-/// A larger version is kept only while a fifth of the disk is free.
-const ALWAYS_KEPT_BYTES_MAX: u64 = 16 << 20;
 /// What SQLite adds to the name of a database for its further files.
 const JOURNALS: [&str; 3] = ["-wal", "-shm", "-journal"];
 
 struct Merge<'a> {
+    of: &'a Working,
     folder: &'a Path,
     own: &'a Path,
     upper: PathBuf,
@@ -34,46 +35,70 @@ struct Merge<'a> {
     masks: Vec<PathBuf>,
     /// Whether no run goes on, with or without a mask.
     is_last: bool,
+    /// The run goes on, so its files are copied instead of moved.
+    is_early: bool,
     start: &'a Start,
     journal: Journal,
+    synced: Synced,
     notes: &'a Notes,
     /// The files that the run has opened for appending, if that is known, and the length of its own version before that.
     appended: Option<BTreeMap<PathBuf, Option<u64>>>,
     /// The folders that are new in the user's folder.
     created: BTreeSet<PathBuf>,
-    /// The databases of this run that have not replaced those of others.
+    /// The files of this run that have not replaced those of others.
     refused: BTreeSet<String>,
 }
 
 /// `own`: the run's folder in the ledger, which must be locked. A file that fails does not keep back the others.
 pub(super) fn merge(of: &Working, own: &Path, start: &Start, notes: &Notes) -> io::Result<()> {
-    let masks = of.runs().into_iter().filter(|run| run != own).map(|run| run.join("mask"));
-    let mut merge = Merge {
-        folder: &of.folder,
-        own,
-        upper: upper_in(own, &of.folder, start),
-        kept: of.ledger.join("kept").join(&start.run.id),
-        masks: masks.filter(|mask| mask.exists()).collect(),
-        is_last: of.runs().len() == 1,
-        start,
-        journal: Journal::read(&of.ledger),
-        notes,
-        appended: appended(own),
-        created: BTreeSet::new(),
-        refused: BTreeSet::new(),
-    };
-    let mut entries = Vec::new();
-    merge.list(Path::new(""), &mut entries)?;
-    merge.delete_all(&entries);
-    let mut result = Ok(());
-    for (path, file) in &entries {
-        let named = |error| io::Error::other(format!("`{}`: {error}", path.display()));
-        result = result.and(merge.bring(path, file).map_err(named));
-    }
-    result.and(merge.journal.write(&of.ledger))
+    Merge::new(of, own, start, notes).run().map(drop)
 }
 
-impl Merge<'_> {
+/// Copies the changes of a run that goes on. Returns the files that must wait for its end, because others use theirs.
+pub(super) fn publish(of: &Working, start: &Start, notes: &Notes) -> io::Result<Vec<String>> {
+    Merge { is_early: true, ..Merge::new(of, &of.own, start, notes) }.run()
+}
+
+impl<'a> Merge<'a> {
+    fn new(of: &'a Working, own: &'a Path, start: &'a Start, notes: &'a Notes) -> Self {
+        let masks = of.runs().into_iter().filter(|run| run != own).map(|run| run.join("mask"));
+        Self {
+            of,
+            folder: &of.folder,
+            own,
+            upper: upper_in(own, &of.folder, start),
+            kept: of.ledger.join("kept").join(&start.run.id),
+            masks: masks.filter(|mask| mask.exists()).collect(),
+            is_last: of.runs().len() == 1,
+            is_early: false,
+            start,
+            journal: Journal::read(&of.ledger),
+            synced: Synced::read(own),
+            notes,
+            appended: appended(own),
+            created: BTreeSet::new(),
+            refused: BTreeSet::new(),
+        }
+    }
+
+    fn run(mut self) -> io::Result<Vec<String>> {
+        let mut entries = Vec::new();
+        self.list(Path::new(""), &mut entries)?;
+        self.delete_all(&entries);
+
+        let mut result = Ok(());
+        for (path, file) in &entries {
+            let named = |error| io::Error::other(format!("`{}`: {error}", path.display()));
+            result = result.and(self.bring(path, file).map_err(named));
+        }
+
+        if self.is_early {
+            result = result.and(self.synced.write(self.own));
+        }
+        result.and(self.journal.write(&self.of.ledger))?;
+        Ok(Vec::from_iter(self.refused))
+    }
+
     /// What the run has, in order. A link to a shared file that it has copied or renamed becomes a copy of that file.
     fn list(&self, folder: &Path, entries: &mut Vec<(PathBuf, Metadata)>) -> io::Result<()> {
         let inside = fs::read_dir(self.upper.join(folder))?;
@@ -83,7 +108,7 @@ impl Merge<'_> {
             if let Ok(target) = fs::read_link(&own)
                 && let Ok(former) = target.strip_prefix(real_in(self.own))
             {
-                if former == path {
+                if former == path || self.is_early {
                     continue;
                 }
                 self.notes.add(format!(
@@ -96,7 +121,10 @@ impl Merge<'_> {
                 fs::remove_file(&own)?;
                 if former.is_dir() { copy_over(&former, &own) } else { copy_file(&former, &own) }?;
             }
-            let file = own.symlink_metadata()?;
+            let file = match own.symlink_metadata() {
+                Err(error) if self.is_early && error.kind() == ErrorKind::NotFound => continue,
+                found => found?,
+            };
             entries.push((path.clone(), file.clone()));
             if file.is_dir() {
                 // Nothing could be moved out of a read-only folder.
@@ -113,6 +141,9 @@ impl Merge<'_> {
 
     /// Whether the run could not see what the user's folder has at a path.
     fn is_unseen(&self, path: &Path) -> bool {
+        if self.synced.mirrored(path).is_some() {
+            return false;
+        }
         let mask = self.own.join("mask");
         // A restart of the host deletes the mask.
         if !self.start.is_overlay || !mask.exists() {
@@ -123,14 +154,22 @@ impl Merge<'_> {
 
     /// Whether a file of the user's folder is still the one that was there at the start.
     fn is_as_found(&self, path: &Path, real: &Metadata) -> bool {
-        match self.found(path) {
-            Some(found) => found.inode == real.ino() && found.is_like(real),
+        match self.synced.mirrored(path).or(self.found(path)) {
+            Some(found) => found.is_same(real),
             None => changed(real) < self.start.time,
         }
     }
 
     fn delete_all(&mut self, entries: &[(PathBuf, Metadata)]) {
         let start = self.start;
+        // The overlay need not have a mark for a file that the run has published, and then deleted.
+        for path in self.synced.published() {
+            if self.upper.join(&path).symlink_metadata().ok().is_none_or(|own| is_hidden(&own)) {
+                self.delete(&path, start.time);
+                self.synced.forget(&path);
+            }
+        }
+
         let moved = self.own.join(MOVED).metadata().and_then(|it| it.modified()).map(time_of).ok();
         for (path, file) in entries.iter().filter(|_| start.is_overlay) {
             if is_hidden(file) {
@@ -154,6 +193,14 @@ impl Merge<'_> {
     fn delete(&mut self, path: &Path, when: Time) {
         let at = self.folder.join(path);
         let Ok(real) = at.symlink_metadata() else { return };
+        let is_still_there = self
+            .upper
+            .join(path)
+            .symlink_metadata()
+            .is_ok_and(|own| own.is_file() || own.is_symlink());
+        if is_still_there && self.synced.contains(path) {
+            return;
+        }
         // A database that stays needs its journal.
         let name = key(path);
         let database = JOURNALS.iter().find_map(|suffix| name.strip_suffix(suffix));
@@ -231,13 +278,7 @@ impl Merge<'_> {
 
     fn bring(&mut self, path: &Path, file: &Metadata) -> io::Result<()> {
         let (from, to) = (self.upper.join(path), self.folder.join(path));
-        let is_untouched = self.found(path).is_some_and(|found| {
-            let is_same =
-                |modified| modified == Found::of(file).modified && found.bytes == file.len();
-            found.copy.is_some_and(|(inode, time)| {
-                inode == file.ino() && (file.is_dir() || is_same(time))
-            })
-        });
+        let is_untouched = self.synced.is_untouched(self.start, path, file);
         // Nobody listens at a socket or a pipe any more.
         if is_untouched || !(file.is_dir() || file.is_file() || file.is_symlink()) {
             return Ok(());
@@ -245,7 +286,7 @@ impl Merge<'_> {
         let name = key(path);
         let database = JOURNALS.iter().find_map(|suffix| name.strip_suffix(suffix));
         if database.is_some_and(|database| self.refused.contains(database)) {
-            return self.keep(&from, path).map(drop);
+            return if self.is_early { Ok(()) } else { self.keep(&from, path).map(drop) };
         }
         let mut real = to.symlink_metadata().ok();
         if real.as_ref().is_some_and(|real| real.is_dir() != file.is_dir()) {
@@ -262,22 +303,43 @@ impl Merge<'_> {
             // Fails if a folder above it is hidden already.
             self.masks.iter().for_each(|mask| drop(hide(&mask.join(path))));
         }
-        match real {
+        let brought = match real {
             Some(_) if file.is_dir() => Ok(()),
             None if file.is_dir() => {
                 self.created.insert(path.to_owned());
                 make_like(&to, file)
             }
-            _ if is_cache => self.put(&from, &to),
+            _ if is_cache => self.put(&from, &to, file),
             None => {
                 self.record(path, file, false);
-                self.put(&from, &to)
+                self.put(&from, &to, file)?;
+                self.of.record_version(&mut self.journal, &self.start.run, path, Vec::new())
             }
             Some(real) => self.replace(path, file, &real),
+        };
+        if brought.is_ok() && self.is_early && !file.is_dir() && !self.refused.contains(&name) {
+            self.synced.record(path, &from, file, Some(&to.symlink_metadata()?))?;
         }
+        brought
     }
 
-    fn put(&self, from: &Path, to: &Path) -> io::Result<()> {
+    /// Copies a file of a run that goes on. What the run has appended since it was listed as `file` is left for later.
+    fn snapshot(&self, from: &Path, file: &Metadata) -> io::Result<PathBuf> {
+        let draft = self.own.join("snapshot");
+        let _ = fs::remove_file(&draft);
+        if let Ok(target) = fs::read_link(from) {
+            return symlink(target, &draft).map(|()| draft);
+        }
+        let mut copy = File::create_new(&draft)?;
+        io::copy(&mut File::open(from)?.take(file.len()), &mut copy)?;
+        copy.set_permissions(file.permissions())?;
+        copy.set_modified(file.modified()?)?;
+        Ok(draft)
+    }
+
+    fn put(&self, from: &Path, to: &Path, file: &Metadata) -> io::Result<()> {
+        let snapshot = self.is_early.then(|| self.snapshot(from, file)).transpose()?;
+        let from = snapshot.as_deref().unwrap_or(from);
         // The copy of the folder ends with the run.
         if let Ok(target) = fs::read_link(from)
             && let Ok(inside) = target.strip_prefix(&self.upper)
@@ -329,6 +391,9 @@ impl Merge<'_> {
             let is_appended = self.appended.as_ref().map(|all| all.contains_key(path));
             let begun = self.appended.as_ref().and_then(|all| *all.get(path)?);
             let is_log = is_appended.unwrap_or(path.extension().is_some_and(|it| it == "log"));
+            if is_log && let Some(base) = self.synced.unchanged_prefix(path, &from)? {
+                return self.append(path, base, file);
+            }
             let common = Common::of(&from, &to, u64::MAX)?;
             let base = match is_unseen {
                 // Those who share a log write at most its header first.
@@ -359,16 +424,18 @@ impl Merge<'_> {
                         "others have written to `{shown}`, too: the lines of this run are added to its end"
                     ));
                 }
-                return self.append(path, base);
+                return self.append(path, base, file);
             }
             if common.bytes == file.len() && common.bytes == real.len() {
-                if is_unseen {
+                let run = &self.start.run;
+                let owners = self.of.version_owners(&self.journal, run, path);
+                if is_unseen || run.apart == Apart::Trial && owners.is_empty() {
                     self.record(path, file, false);
                 }
                 // It may have another time or mode. Only the owner can set them.
                 let _ = File::open(&to).and_then(|it| it.set_modified(file.modified()?));
                 let _ = fs::set_permissions(&to, file.permissions());
-                return Ok(());
+                return self.of.record_version(&mut self.journal, run, path, owners);
             }
             if base.is_some() {
                 return Ok(());
@@ -382,6 +449,11 @@ impl Merge<'_> {
         let other = self.journal.writer(path).filter(|it| {
             it.run != run.id && (it.parent == run.parent || it.time >= self.start.time)
         });
+        let is_in_use = other.is_some_and(|other| self.of.running_ids().contains(&other.run));
+        if self.is_early && (is_in_use || is_news && is_database(&to, real)) {
+            self.refused.insert(key(path));
+            return Ok(());
+        }
         let other = other.map(|other| format!("`{}`", other.run));
         let is_contested = is_news || other.is_some();
         let who = other.unwrap_or_else(|| "another program".into());
@@ -400,23 +472,22 @@ impl Merge<'_> {
             return Ok(());
         }
         self.record(path, file, is_contested);
+
+        let is_superseded = !is_news && !self.synced.overwritten.contains(&key(path));
+        let mut kept = self.of.set_version_aside(&mut self.journal, run, path, is_superseded)?;
+        if kept.is_none() && is_news && has_room_for(self.own, real.len()) {
+            kept = Some(self.keep(&to, path)?);
+        }
         if is_contested {
-            let has_room = || {
-                let disk = statvfs(self.own);
-                disk.is_ok_and(|disk| disk.blocks_available() > disk.blocks() / 5)
-            };
-            let kept = match is_news && (real.len() <= ALWAYS_KEPT_BYTES_MAX || has_room()) {
-                true => format!(
-                    ", whose version is kept for a week as `{}`",
-                    self.keep(&to, path)?.display()
-                ),
-                false => String::new(),
-            };
+            let kept =
+                kept.map(|it| format!(", whose version is kept for a week as `{}`", it.display()));
             self.notes.add(format!(
-                "warning: this run has replaced `{shown}` of {who}{kept}; write each run's results to $CLUSTER_OUTPUT_DIR"
+                "warning: this run has replaced `{shown}` of {who}{}; write each run's results to $CLUSTER_OUTPUT_DIR",
+                kept.unwrap_or_default()
             ));
         }
-        self.put(&from, &to)
+        self.put(&from, &to, file)?;
+        self.of.record_version(&mut self.journal, run, path, Vec::new())
     }
 
     /// The length that a file had when the run began to append to it. `None`: the run has rewritten it.
@@ -429,6 +500,10 @@ impl Merge<'_> {
         is_log: bool,
     ) -> io::Result<Option<u64>> {
         let (from, to) = (self.upper.join(path), self.folder.join(path));
+        // The run has rewritten a file that it had published, and others have changed that since.
+        if self.synced.contains(path) && !self.is_as_found(path, real) {
+            return Ok(None);
+        }
         // The overlay has copied it at the first write.
         let copied = file.created().map_or(self.start.time, time_of);
         if changed(real) < copied || self.is_as_found(path, real) {
@@ -454,95 +529,19 @@ impl Merge<'_> {
     }
 
     /// Adds what the run's file has after `base`.
-    fn append(&mut self, path: &Path, base: u64) -> io::Result<()> {
+    fn append(&mut self, path: &Path, base: u64, file: &Metadata) -> io::Result<()> {
         let from = self.upper.join(path);
         let (mut own, mut real) =
             (File::open(&from)?, File::options().append(true).open(self.folder.join(path))?);
         let length = real.metadata()?.len();
         own.seek(SeekFrom::Start(base))?;
-        io::copy(&mut own, &mut real)?;
+        io::copy(&mut own.take(file.len().saturating_sub(base)), &mut real)?;
         self.journal.appended(path, changed(&real.metadata()?), length);
+        if self.is_early {
+            return Ok(());
+        }
         // If this worker ends now, the next merge must neither add it again nor take it for deleted.
         fs::remove_file(&from)?;
         symlink(real_in(self.own).join(path), from)
-    }
-}
-
-/// How far two files are the same.
-struct Common {
-    bytes: u64,
-    /// The bytes up to the end of the last whole line among them.
-    lines: u64,
-}
-
-impl Common {
-    fn of(one: &Path, other: &Path, limit: u64) -> io::Result<Self> {
-        let open = |path| {
-            File::open(path).map(|it| BufReader::with_capacity(1 << 16, io::Read::take(it, limit)))
-        };
-        let (mut one, mut other, mut common) =
-            (open(one)?, open(other)?, Self { bytes: 0, lines: 0 });
-        loop {
-            let (left, right) = (one.fill_buf()?, other.fill_buf()?);
-            let most = left.len().min(right.len());
-            let same = match left[..most] == right[..most] {
-                true => most,
-                false => left.iter().zip(right).take_while(|(left, right)| left == right).count(),
-            };
-            if let Some(end) = left[..same].iter().rposition(|byte| *byte == b'\n') {
-                common.lines = common.bytes + end as u64 + 1;
-            }
-            common.bytes += same as u64;
-            if same == 0 || same < most {
-                return Ok(common);
-            }
-            one.consume(same);
-            other.consume(same);
-        }
-    }
-}
-
-/// The length of the first line of a run's table, if that has names and is in the other table already.
-fn repeated_header(path: &Path, file: &Metadata, common: &Common) -> io::Result<u64> {
-    let mut line = Vec::new();
-    BufReader::new(io::Read::take(File::open(path)?, common.lines)).read_until(b'\n', &mut line)?;
-    let is_table = path.extension().is_some_and(|suffix| suffix == "csv" || suffix == "tsv");
-    let is_number = |cell: &str| cell.trim().parse::<f64>().is_ok();
-    let has_names = !String::from_utf8_lossy(&line).split([',', ';', '\t']).any(is_number);
-    let length = line.len() as u64;
-    Ok(if is_table && has_names && length < file.len() { length } else { 0 })
-}
-
-/// Whether the first `length` bytes of a file are more than one line.
-fn has_rows(path: &Path, length: u64) -> io::Result<bool> {
-    let mut begun = BufReader::new(io::Read::take(File::open(path)?, length));
-    begun.skip_until(b'\n')?;
-    Ok(!begun.fill_buf()?.is_empty())
-}
-
-fn ends_line(path: &Path, file: &Metadata) -> bool {
-    let (mut last, at) = ([0], file.len().saturating_sub(1));
-    File::open(path).and_then(|file| file.read_exact_at(&mut last, at)).is_ok() && last == *b"\n"
-}
-
-/// When a file, its name or its mode was last changed.
-fn changed(file: &Metadata) -> Time {
-    time(file.ctime(), file.ctime_nsec())
-}
-
-/// Readers never see a part of the file.
-fn move_file(from: &Path, to: &Path) -> io::Result<()> {
-    match fs::rename(from, to) {
-        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
-            let draft = to.with_file_name(format!(".cohort-{}", std::process::id()));
-            let copied = match fs::read_link(from) {
-                Ok(target) => symlink(target, &draft),
-                Err(_) => copy_file(from, &draft),
-            };
-            let moved = copied.and_then(|()| fs::rename(&draft, to));
-            moved.inspect_err(|_| drop(fs::remove_file(&draft)))?;
-            fs::remove_file(from)
-        }
-        renamed => renamed,
     }
 }

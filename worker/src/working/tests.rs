@@ -94,7 +94,8 @@ fn a_version_that_a_run_has_not_seen_is_kept() {
         );
         assert_eq!(fixture.user("cat table .cohort/working/*/kept/b/table"), "head b head a");
         let folder = fixture.folder();
-        assert_eq!(replaced_by_several(&folder.join(".cohort"), &folder, "parent"), ["table"]);
+        let contested = keep_best_files(&folder.join(".cohort"), &folder, "parent", &[]);
+        assert_eq!(Vec::from_iter(contested.expect("listed").iter().map(|it| &it.path)), ["table"]);
     }
 }
 

@@ -14,8 +14,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use api::random::random_hex;
+use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access, getgid, getuid};
 
+use super::best::Objective;
 use super::journal::Journal;
 use super::{Found, START, Start, Time, Working, is_database, key, time_of};
 use crate::exec::namespace::{self, bind, hide};
@@ -26,9 +28,11 @@ const ENTRIES_MAX: usize = 50_000;
 /// A folder with more entries holds data, and is not looked into.
 const FOLDER_ENTRIES_MAX: usize = 5_000;
 /// Nor are these folders.
-const SKIPPED: [&str; 3] = [".git", "site-packages", "node_modules"];
+pub(super) const SKIPPED: [&str; 3] = [".git", "site-packages", "node_modules"];
 /// Without an overlay, files are copied up to these sizes: each, and all together.
 const COPIED_BYTES_MAX: (u64, u64) = (64 << 20, 256 << 20);
+/// A larger version is kept only while a fifth of the disk is free.
+const ALWAYS_KEPT_BYTES_MAX: u64 = 16 << 20;
 
 /// An entry of the user's folder.
 struct Entry {
@@ -85,7 +89,13 @@ impl Working {
             (key(path), Found { is_shared: *is_shared, copy, ..Found::of(file) })
         });
         let (run, is_overlay) = (self.run.clone(), mounted.is_ok());
-        let start = Start { run, time, is_overlay, found: found.collect() };
+        let start = Start {
+            run,
+            time,
+            is_overlay,
+            found: found.collect(),
+            objective: Objective::of_process(),
+        };
         fs::write(self.own.join(START), serde_json::to_vec(&start)?).map(|()| is_overlay)
     }
 
@@ -251,4 +261,32 @@ pub(super) fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let modified = from.metadata()?.modified()?;
     fs::copy(from, to)?;
     File::open(to)?.set_modified(modified)
+}
+
+/// When a file, its name or its mode was last changed.
+pub(super) fn changed(file: &Metadata) -> Time {
+    super::time(file.ctime(), file.ctime_nsec())
+}
+
+/// Readers never see a part of the file.
+pub(super) fn move_file(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            let draft = to.with_file_name(format!(".cohort-{}", std::process::id()));
+            let copied = match fs::read_link(from) {
+                Ok(target) => symlink(target, &draft),
+                Err(_) => copy_file(from, &draft),
+            };
+            let moved = copied.and_then(|()| fs::rename(&draft, to));
+            moved.inspect_err(|_| drop(fs::remove_file(&draft)))?;
+            fs::remove_file(from)
+        }
+        renamed => renamed,
+    }
+}
+
+/// Whether a replaced version of this size is kept in the ledger.
+pub(super) fn has_room_for(ledger: &Path, bytes: u64) -> bool {
+    bytes <= ALWAYS_KEPT_BYTES_MAX
+        || statvfs(ledger).is_ok_and(|disk| disk.blocks_available() > disk.blocks() / 5)
 }

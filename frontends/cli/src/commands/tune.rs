@@ -107,21 +107,32 @@ async fn conclude(global: &Global, client: &ClusterClient, name: &str, dir: &Pat
         eprintln!("started search `{name}`");
     }
     let ended = follow::record(client, Tuning::NAME, name, global.json).await?;
-    report::print(global, client, &client.record::<Tuning>(name).await?, TRIALS_SHOWN).await?;
+    let search = client.record::<Tuning>(name).await?;
+    let mut trials = client.trials(&search).await?;
+    coordinator_core::kinds::tuning::rank(&search.spec, &mut trials);
+    let with_value = trials.iter().filter(|trial| trial.value().is_some());
+    let ranking =
+        Vec::from_iter(with_value.filter_map(|trial| Some(trial.run.as_ref()?.id.clone())));
+    // The workers have ranked the trials already, but do not see an objective that is logged with MLflow.
     let here = std::env::current_dir().unwrap_or_default();
-    let replaced = worker::replaced_by_several(dir, &here, name);
-    for path in replaced.iter().take(FILES_SHOWN) {
-        eprintln!(
-            "warning: several trials have replaced `{}` or begun it anew, so it need not be that of the best one; write it to \
-             $CLUSTER_OUTPUT_DIR or $CLUSTER_MODEL_DIR",
-            worker::plain(path)
-        );
-    }
-    if replaced.len() > FILES_SHOWN {
-        eprintln!(
-            "warning: the logs of the trials name {} more such files",
-            replaced.len() - FILES_SHOWN
-        );
+    let contested = worker::keep_best_files(dir, &here, name, &ranking);
+
+    report::print(global, client, &search, TRIALS_SHOWN).await?;
+    match contested {
+        Ok(files) => warn_of_contested(&files),
+        Err(error) => {
+            eprintln!("warning: this folder may not have the best trial's files: {error}")
+        }
     }
     follow::outcome_of(&ended).map_err(|error| error.told_by_result())
+}
+
+fn warn_of_contested(files: &[worker::ContestedFile]) {
+    for file in files.iter().take(FILES_SHOWN) {
+        eprintln!("warning: {}", worker::plain(&file.to_string()));
+    }
+    if files.len() > FILES_SHOWN {
+        let more = files.len() - FILES_SHOWN;
+        eprintln!("warning: the logs of the trials name {more} more such files");
+    }
 }

@@ -88,7 +88,8 @@ fn table(text: &str, is_whole: bool) -> Result<Markup, String> {
     // The last row may be cut in the middle.
     let text = text.rsplit_once('\n').filter(|_| !is_whole).map_or(text, |(whole, _)| whole);
     let (header, rest, limit) = (Some(false), Some(Type::Text), Some(1));
-    let options = Options { header, rest, limit, is_request: true, ..Options::default() };
+    let options =
+        Options { header, rest, limit, is_request: true, is_file: true, ..Options::default() };
     let table = Table::open(vec![Source::bytes("", text.into())], &options)?;
     let part = table.parts.first().filter(|it| it.format == sniff::Format::Csv).ok_or("no CSV")?;
     let (mut rows, mut widest) = (Vec::<Vec<String>>::new(), 0);

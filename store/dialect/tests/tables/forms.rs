@@ -129,8 +129,7 @@ fn each_form_gives_the_clean_table_and_says_what_it_did() {
     let first = read(&clean);
     assert_eq!(first.table.join(" "), "id:Integer day:Date town:Text visits:Integer price:Number");
     assert_eq!((&*first.rows, &*first.notes), (rows, ""));
-    let like =
-        json!({"like": {"layout": first.layout, "needed": [0, 1, 2, 3, 4]}, "is_request": true});
+    let like = json!({"like": {"layout": first.layout, "needed": [0, 1, 2, 3, 4]}, "is_request": true, "is_file": true});
     for (bytes, note) in
         texts.into_iter().map(|(text, note)| (text.into_bytes(), note)).chain(bytes)
     {

@@ -34,6 +34,14 @@ fn a_request_is_not_guessed_anew() {
             "is read as",
         ),
         (PLAIN, "town,area\nBern,2\n,\n", "town area", "Bern,2\n,\n", ""),
+        (PLAIN, "town,area\nBern,2\n,\n,\n", "town area", "Bern,2\n,\n,\n", ""),
+        (
+            PLAIN,
+            "town,area\nBern,2\nBern,3\nTotal,5\n",
+            "town area",
+            "Bern,2\nBern,3\nTotal,5\n",
+            "is kept",
+        ),
         ("rate,y\n12 %,1\n", "1.0\n0.12", "rate", "1.0\n0.12\n", "less than 1 %"),
         (
             "at,y\n2026-03-01 03:00+09:00,1\n",

@@ -1,7 +1,8 @@
 //! The host's files as a job of SageMaker's API sees them. There, each job has a machine of its own, so scripts use fixed
 //! paths such as `/tmp/data`, and take what they find there for their own.
 //!
-//! So the folders to which a job can write are *covered*: it reads what the host has, and what it writes ends with it.
+//! So the temporary folders, the home and the installed software are *covered*: a job reads what the host has, and what it
+//! writes there is its own. `persistent.rs` chooses the folders that stay the host's.
 //!
 //! ```text
 //! NUMBER/upper   what it has written to an overlay
@@ -21,12 +22,15 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statfs::{AUTOFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{AccessFlags, access, getgid, getuid, pivot_root};
+use serde_json::Value;
 
-use super::OPT_ML;
+use super::{OPT_ML, persistent};
 use crate::exec::container::delete_changes;
 use crate::exec::namespace::{self, bind};
-use crate::paths::{descriptor, first_files, first_names};
+use crate::paths::{descriptor, first_names};
 
+/// The file beside the covers that lists the paths in the job's request.
+pub(super) const NAMED_PATHS: &str = "named.json";
 const IN_MEMORY: &str = "/dev/shm";
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", IN_MEMORY];
 const TEMPORARY_VARIABLE: &str = "TMPDIR";
@@ -63,7 +67,7 @@ pub(super) fn provide(
     can_mount: bool,
     needs_root: bool,
     kept: &[PathBuf],
-    request: String,
+    request: &Value,
     environment: &mut BTreeMap<String, OsString>,
 ) -> io::Result<bool> {
     let folder = |name: &str| {
@@ -93,21 +97,40 @@ pub(super) fn provide(
     }
     let usual = TEMPORARY.iter().filter_map(|path| Path::new(path).canonicalize().ok());
     let temporary: BTreeSet<PathBuf> = usual.chain(folder(TEMPORARY_VARIABLE)).collect();
-    let kept = kept.iter().cloned().chain(SYSTEM.map(PathBuf::from)).chain(sockets(&temporary));
-    let kept = kept.chain(private_folders(&temporary));
+    let mut kept = kept.to_vec();
+    kept.extend(SYSTEM.map(PathBuf::from));
+    kept.extend(sockets(&temporary));
+    kept.extend(private_folders(&temporary));
+
+    fs::create_dir_all(changes)?;
+    fs::write(changes.join(NAMED_PATHS), serde_json::to_vec(&persistent::named_paths(request))?)?;
+    let mut private = temporary.clone();
+    private.extend(homes.into_iter().map(|(_, home)| home));
+    let host_folders = persistent::host_folders(&private);
+    let environments = persistent::python_environments(&host_folders, &kept);
+    let named = persistent::named_folders(request, &private);
+    if let Some(names) = first_names(&named) {
+        eprintln!(
+            "cluster: the request names {names}, so what this job writes there stays on the host, and later jobs find it"
+        );
+    }
+    kept.extend(host_folders);
+    kept.extend(named);
+
     let variables = std::env::vars_os().map(|(_, value)| value.to_string_lossy().into_owned());
     let mut covers = Covers {
         changes,
         count: 0,
-        kept: kept.filter_map(|path| path.canonicalize().ok()).collect(),
+        kept: kept.iter().filter_map(|path| path.canonicalize().ok()).collect(),
         done: BTreeSet::new(),
-        temporary: temporary.clone(),
-        named: Vec::from_iter(variables.chain([request])).join(" "),
+        temporary,
+        named: Vec::from_iter(variables.chain([request.to_string()])).join(" "),
         shared: BTreeSet::new(),
     };
-    let (root, mut first) = (PathBuf::from("/"), temporary);
+    let root = PathBuf::from("/");
+    let mut first = private;
     let disks = BTreeSet::from_iter(namespace::mounts_in(&root).into_iter().chain([root]));
-    first.extend(homes.into_iter().map(|(_, home)| home));
+    first.extend(environments);
     first.extend(needs_root.then(|| PathBuf::from("/")));
     // What is inside of a folder comes first, so that no overlay lies on another one.
     first.iter().rev().for_each(|folder| covers.cover(folder, true));
@@ -292,33 +315,7 @@ fn sockets(temporary: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
     all.filter(|path| path.symlink_metadata().is_ok_and(is_special)).collect()
 }
 
-/// Some files that a job has written to the host's folders, but not to temporary ones or to caches.
-pub(super) fn dropped(changes: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for cover in entries(changes).map(|it| it.path()) {
-        let written = first_files(&namespace::upper(&cover)).into_iter().map(|(path, _)| path);
-        if let Ok(folder) = fs::read_link(cover.join("temporary")) {
-            // A folder that the host has there may be a user's project.
-            let is_hosts =
-                |path: &PathBuf| path.iter().next().is_some_and(|it| folder.join(it).is_dir());
-            found.extend(written.filter(is_hosts).map(|path| folder.join(path)));
-        } else if let Ok(folder) = fs::read_link(cover.join("path")) {
-            // `own` also has copies of the host's files, and empty files on which others were mounted.
-            let own = cover.join("own");
-            let differs = |(path, file): &(PathBuf, fs::Metadata)| {
-                let hosts = folder.join(path);
-                file.len() > 0
-                    && !(hosts.metadata().is_ok_and(|it| it.len() == file.len())
-                        && fs::read(hosts).ok() == fs::read(own.join(path)).ok())
-            };
-            let rebuilt = first_files(&own).into_iter().filter(differs).map(|(path, _)| path);
-            found.extend(written.chain(rebuilt).map(|path| folder.join(path)));
-        }
-    }
-    found
-}
-
-fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+pub(super) fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 

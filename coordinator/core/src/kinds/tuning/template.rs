@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use api::JobSpec;
 use api::document::{unknown, with_suggestion};
 use api::ids::Name;
-use api::schema::AUTO;
+use api::protocol::environment::{MAXIMIZE_VARIABLE, MINIMIZE_VARIABLE};
+use api::schema::{AUTO, Direction};
 use api::space::{Point, Range};
 use api::spec::Spec;
-use api::spec::command::CommandSpec;
+use api::spec::command::{Apart, CommandSpec};
 use serde_json::{Value, json};
 
 use super::{Definition, Template, Trial, Tuning, observe, stopping};
@@ -77,6 +78,9 @@ pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
                 {
                     run.set_marks(marks);
                 }
+                if let Child::Workload(run) = &mut child {
+                    name_objective(run, spec.direction, &definition.objective);
+                }
                 let tags = [(TUNING_TAG, record.id.clone()), (TRIAL_TAG, trial.number.to_string())];
                 let tags = tags.map(|(key, value)| (key.to_owned(), value));
                 plan.actions.push(child.tagged(tags.into()).into());
@@ -86,6 +90,17 @@ pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
         }
     }
     has_one
+}
+
+/// Tells the worker how to rank a trial, so that the user's folder gets the best trial's files.
+fn name_objective(run: &mut Spec, direction: Direction, objective: &str) {
+    if let Spec::Command(command) = run
+        && command.apart == Some(Apart::Trial)
+    {
+        let is_maximized = direction == Direction::Maximize;
+        let variable = if is_maximized { MAXIMIZE_VARIABLE } else { MINIMIZE_VARIABLE };
+        command.environment.insert(variable.to_owned(), objective.to_owned());
+    }
 }
 
 fn workload_of(template: &Spec, trial: &Trial) -> Result<Child, String> {
