@@ -5,6 +5,7 @@ mod coordinator;
 mod http;
 mod notices;
 mod openid;
+mod paths;
 mod store;
 mod worker;
 
@@ -125,11 +126,12 @@ pub enum ConfigError {
 }
 
 impl ClusterConfig {
-    /// Reads and checks a file.
+    /// Reads and checks a file. A relative path that is not in the current folder is looked up next to the file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = document::read_text(path)?;
-        let config: Self = document::parse(&text, &path.display().to_string())?;
+        let mut config: Self = document::parse(&text, &path.display().to_string())?;
         config.validate()?;
+        config.resolve_paths(path);
         Ok(config)
     }
 

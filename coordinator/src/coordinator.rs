@@ -37,6 +37,7 @@ use crate::raft_node::{
     FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus, StartError,
     is_token_retired,
 };
+use crate::readiness::log_readiness;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::peers::{Peers, no_majority};
 use crate::rpc::server::{Services, refuse_all};
@@ -342,6 +343,8 @@ impl Coordinator {
         };
         let server = services.serve(&config, listener, shutdown.clone())?;
         info!(%node, %address, "the coordinator is listening");
+        let readiness = log_readiness(raft.watch_status(), config.coordinator.clone(), address);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(readiness));
         tokio::spawn(loading);
         let parts = Parts {
             leading: tokio::spawn(leader_loop.run(shutdown.clone())),

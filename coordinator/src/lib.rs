@@ -24,6 +24,7 @@ mod moving;
 mod prometheus;
 mod queues;
 mod raft_node;
+mod readiness;
 mod rpc;
 pub mod task_handlers;
 mod token_file;

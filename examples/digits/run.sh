@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The first example of the README: builds `cluster`, trains a model with two ranks, and uses it.
+# Builds `cluster`, trains a model with two ranks, and uses it.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 

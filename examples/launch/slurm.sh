@@ -6,6 +6,11 @@
 # Start it in a folder that all nodes share. The program runs in that folder, with the processors, memory and GPUs of the
 # job. Two minutes before its time is over, or when Slurm wants the nodes back, the processes get SIGTERM. The job is
 # queued again, and the program continues with the files in CLUSTER_CHECKPOINT_DIR.
+#
+# Usage: slurm.sh [--store=URI] [--name=NAME] PROGRAM [ARGUMENT...]
+#        slurm.sh [--store=URI] [--name=NAME] JOB.toml [OPTION OF cluster submit...]
+#
+# A later Slurm job with the same store and name continues the run. The AWS_* variables give access to S3.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
@@ -15,8 +20,34 @@ set -euo pipefail
 is_warned=''
 trap 'is_warned=1' TERM
 
-name=slurm-$SLURM_JOB_ID
-dir=$PWD/.cohort/$name
+store='' run_name=''
+while :; do
+    case ${1:?expected a program or a job file} in
+    --store=*) store=${1#*=} ;;
+    --name=*) run_name=${1#*=} ;;
+    *) break ;;
+    esac
+    shift
+done
+allow_http=false
+if [[ ${AWS_ENDPOINT_URL_S3:-${AWS_ENDPOINT_URL:-${AWS_ENDPOINT:-}}} == http:* ]]; then allow_http=true; fi
+
+cluster_id=slurm-$SLURM_JOB_ID
+# --resume starts the run, continues it, or does nothing if it has succeeded. So every start uses the same command.
+if [[ $1 == *.toml ]]; then
+    start=(cluster submit --resume --follow ${run_name:+--set "name='$run_name'"} "$@")
+    resources="slots = ${SLURM_CPUS_PER_TASK:-0}"
+    # The ranks of a job file save when their workers leave.
+    worker_exit_seconds=100
+else
+    start=(cluster run --resume --name "${run_name:-$cluster_id}" --ranks "$SLURM_JOB_NUM_NODES" --shared-folder
+        ${OMP_NUM_THREADS:+--env OMP_NUM_THREADS} -- "$@")
+    # Slurm chooses the GPUs: the program keeps its CUDA_VISIBLE_DEVICES.
+    resources=$'slots = 1\ngpus = 0'
+    worker_exit_seconds=15
+fi
+
+dir=$PWD/.cohort/$cluster_id
 export COHORT_CONFIG=$dir/cluster.toml
 port=${COHORT_PORT:-$((10000 + SLURM_JOB_ID % 10000))}
 # The name of a node need not be known to DNS.
@@ -29,16 +60,17 @@ toml() { printf '"%s"' "$(printf %s "$1" | sed -z 's/["\\]/\\&/g; s/\n/\\n/g')";
 cluster certs --output "$dir/tls" >/dev/null
 cat >"$COHORT_CONFIG" <<TOML
 [cluster]
-id = "$name"
+id = "$cluster_id"
 dir = $(toml "$dir")
 token_file = $(toml "$dir/tls/token")
 [coordinator]
 members = [{ node = 1, address = "$host:$port" }]
 [worker]
-slots = 1
-# Slurm chooses the GPUs: the program keeps its CUDA_VISIBLE_DEVICES.
-gpus = 0
+$resources
 stop_timeout = "90s"
+[store]
+uri = $(toml "$store")
+s3.allow_http = $allow_http
 [http]
 listen = "127.0.0.1:0"
 [tls]
@@ -54,12 +86,7 @@ until cluster status >/dev/null 2>&1; do
     kill -0 "$coordinator"
     sleep 0.5
 done
-if cluster job "$name" >/dev/null 2>&1; then
-    cluster resume --attach "$name" &
-else
-    cluster run --name "$name" --ranks "$SLURM_JOB_NUM_NODES" --shared-folder \
-        ${OMP_NUM_THREADS:+--env OMP_NUM_THREADS} -- "$@" &
-fi
+"${start[@]}" &
 client=$!
 # Ranks follow the order of the workers' names, so RANK is SLURM_PROCID.
 # shellcheck disable=SC2016
@@ -85,14 +112,19 @@ continues=''
 if [ "$is_warned" ] || kill -0 "$client" 2>/dev/null; then
     # The time is nearly over, or Slurm has asked the workers to leave, or something has failed.
     if [ "$is_warned" ] || [ "$code" = 0 ]; then continues=1; fi
-    # The client stops the program and waits until it has saved.
+    # After five minutes, all workers have long connected.
+    if [[ $1 == *.toml && $is_warned && $SECONDS -gt 300 ]] && cluster queue --json | grep -q '"cause":"capacity"'; then
+        echo "error: the job does not fit this allocation, so it is not queued again; check resources.ranks" >&2
+        continues=''
+    fi
+    # `cluster run` stops its program and waits until that has saved. `cluster submit` just ends.
     kill -TERM "$client" 2>/dev/null || true
     code=0
     wait "$client" || code=$?
 fi
 # After a signal to srun itself, it would kill the workers.
 if kill -0 "$workers" 2>/dev/null && scancel --signal=TERM "$SLURM_JOB_ID"; then
-    timeout 15 tail --sleep-interval=0.1 --pid="$workers" -f /dev/null || true
+    timeout "$worker_exit_seconds" tail --sleep-interval=0.1 --pid="$workers" -f /dev/null || true
 fi
 kill -TERM "$coordinator" 2>/dev/null || true
 wait "$coordinator" || true

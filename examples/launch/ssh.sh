@@ -11,6 +11,7 @@
 # COHORT_NAMES has more names of the coordinators, separated by commas, such as that of a load balancer.
 # COHORT_IDENTITIES=on gives the hosts without a coordinator their own identity instead of the token, also in later runs.
 # The cluster must run then, with roles on.
+# COHORT_NOTICES=aws, gcp or azure makes the workers watch for the spot notices of that cloud; `off` ends that.
 # COHORT_HTTP=open opens the HTTP port of a cluster that an earlier release has installed.
 set -euo pipefail
 umask 077
@@ -102,7 +103,16 @@ if [[ ! ${COHORT_NAMES:-} =~ ^[A-Za-z0-9:_.,-]*$ ]]; then
     echo "$0: COHORT_NAMES: expected DNS names or IP addresses, separated by commas" >&2
     exit 2
 fi
-touch "$dir/names"
+touch "$dir/names" "$dir/notices"
+case ${COHORT_NOTICES:-} in
+'') ;;
+off) : >"$dir/notices" ;;
+aws | gcp | azure) echo "notices.sources = [\"$COHORT_NOTICES\"]" >"$dir/notices" ;;
+*)
+    echo "$0: COHORT_NOTICES=$COHORT_NOTICES: expected aws, gcp, azure or off" >&2
+    exit 2
+    ;;
+esac
 if [ "${COHORT_NAMES:-}" ]; then echo "$COHORT_NAMES" >"$dir/names"; fi
 aliases=$(<"$dir/names")
 
@@ -128,6 +138,7 @@ node = $2
 members = [$members]
 [worker]
 name = "$3"
+$(if [ "$3" ]; then cat "$dir/notices"; fi)
 [store]
 uri = $(toml "$store")
 ${account:+azure.account = $(toml "$account")}
@@ -167,9 +178,11 @@ systemctl "$user" daemon-reload
 systemctl "$user" enable --quiet "$@"
 systemctl "$user" restart "$@"
 if [ "${WAIT:-}" ]; then
+    echo "waiting for the coordinators to elect a leader" >&2
     until ./cluster --config host.toml workers >/dev/null 2>&1; do
         if ((SECONDS > 180)); then
             echo "the cluster does not answer: see \`journalctl $user -u cohort@coordinator\` on the first hosts" >&2
+            echo "only if the earlier coordinators and their disks are gone for good: launch from an empty folder" >&2
             exit 5
         fi
         sleep 1

@@ -1,5 +1,8 @@
 //! The launch scripts in `examples/launch`, with real processes.
 
+mod startup;
+mod waits;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -76,6 +79,50 @@ fn under_slurm_a_program_has_its_allocation_saves_and_continues() {
     assert_eq!(told.matches("begins at 0").count(), 2, "nothing is repeated: {told}");
     assert!(told.contains("Restarts=2") && told.contains("ExitCode=3:0"), "{told}");
     assert!(folder.join("ready-2-1").exists(), "it runs in the folder itself");
+}
+
+/// Interrupts a job file before its time limit, cancels the Slurm job, and deletes all but the store. A second Slurm job
+/// finishes the run, and a third finds nothing to do.
+const SLURM_STORE_ROUND: &str = r#"
+has_ended() { scontrol show job $1 | grep -q 'JobState=\(FAILED\|COMPLETED\|CANCELLED\)'; }
+launch() { cluster launch slurm --apply --store "file://$PWD/store" --name mine --option=--cpus-per-task=1 -- "$@" || exit; }
+finish() { until has_ended $1; do sleep 0.3; done; cat slurm-$1.out; scontrol show job $1 | grep -o 'JobState=[A-Z]*'; }
+saved_in() { until compgen -G "store/jobs/mine/checkpoints/*-g$1/manifest*" || has_ended 1; do sleep 0.1; done; }
+launch job.toml --set "$STEPS"
+saved_in 1; scancel --batch --signal=TERM 1
+saved_in '[2-9]'; scancel 1
+finish 1; rm -r .cohort
+launch job.toml --set "$STEPS"; finish 2
+launch job.toml --set "$STEPS"; finish 3
+"#;
+
+#[test]
+fn under_slurm_a_job_file_continues_from_the_store_alone() {
+    let folder = &*scratch();
+    let Some(mut round) = beside("slurm", folder, SLURM_STORE_ROUND) else { return };
+    let job = common::small_job(folder, "[resources]\nranks = 2\n");
+    let steps = "stop.max_steps=600";
+    let expected = common::undisturbed_digest(&job, folder, &[steps]);
+
+    let output = run(round.env("STEPS", steps)).expect_code(0).stdout;
+    assert_eq!(output.matches("JobState=COMPLETED").count(), 2, "{output}");
+    let log =
+        |job: u32| fs::read_to_string(folder.join(format!("slurm-{job}.out"))).expect("a log");
+    assert!(log(2).contains(&expected) && !log(2).contains("checkpoint at step 5 "), "{output}");
+    assert!(!log(3).contains("checkpoint at step"), "{output}");
+}
+
+#[test]
+fn the_store_of_a_slurm_job_is_checked_and_passed_on() {
+    let folder = &*scratch();
+    let launch = |store: &str| {
+        let args = ["--json", "launch", "slurm", "--store", store, "--", "true"];
+        run(common::cluster().args(args).current_dir(folder))
+    };
+
+    let expected = ["sbatch", "--nodes=2", "./slurm.sh", "--store=file:///shared", "true"];
+    assert_eq!(launch("file:///shared").last_json()["command"], serde_json::json!(expected));
+    common::says(&launch("shared").expect_code(2), "--store shared: expected an address");
 }
 
 #[test]
@@ -222,8 +269,14 @@ fn the_scripts_pass_shellcheck() {
         return eprintln!("SKIPPED: shellcheck: COHORT_TEST_PYTHON is not set");
     };
     let mut shellcheck = Command::new(Path::new(&python).with_file_name("shellcheck"));
-    let scripts =
-        ["launch/slurm", "launch/ssh", "capacity/slurm", "capacity/k8s", "capacity/local"];
+    let scripts = [
+        "gpt/run",
+        "launch/slurm",
+        "launch/ssh",
+        "capacity/slurm",
+        "capacity/k8s",
+        "capacity/local",
+    ];
     run(shellcheck.args(scripts.map(|name| repository(&format!("examples/{name}.sh")))))
         .expect_code(0);
 }
@@ -268,6 +321,13 @@ fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
         assert_eq!(config.http.listen.to_string(), listen);
         assert_eq!((config.http.hosts.join(",").as_str(), config.cluster.offline), (names.1, true));
     }
+    // These hosts only unpack their settings, so no worker asks for notices.
+    for (value, sources) in [("aws", 1), ("", 1), ("off", 0)] {
+        launch(&["gpu1"], &[("COHORT_NOTICES", value)]).expect_code(0);
+        let config = api::config::ClusterConfig::load(&folder.join("host.toml")).expect("valid");
+        assert_eq!(config.worker.notices.sources.len(), sources, "COHORT_NOTICES={value}");
+    }
+    common::says(&launch(&["gpu1"], &[("COHORT_NOTICES", "ec2")]).expect_code(2), "expected aws");
     for (hosts, text) in [(["gpu1", "me@gpu1"], "named twice"), (["a", "b\"c"], "expected HOST")] {
         assert!(launch(&hosts, &[]).expect_code(2).stderr.contains(text));
     }

@@ -2,13 +2,16 @@
 
 Usage: tutorials.py CLUSTER PAGE
 
-- A block of `sh` is run, and must succeed in time. The next one starts in the folder in which it has ended.
+- A block of `sh` is run, and must succeed in time. The next one starts with its folder, exported variables and functions.
+- Blocks that build, or that need other machines, have tests of their own. A block without a language is a diagram.
+- A job that is long only to give the reader time gets fewer steps.
 - A block with only `cluster up` keeps running. It gets a free port, which replaces 7080 in the later blocks.
-- A block of `python` begins with a comment that names its file, and is saved there.
+- A block of `python` or `toml` begins with a comment that names its file, and is saved there.
 - Each line of a block of `text` must be among those that the commands before it have printed. Numbers, bars and spaces may differ,
   but not the version of a model. `…` stands for any text.
 """
 
+import contextlib
 import os
 import re
 import signal
@@ -19,7 +22,8 @@ import time
 from pathlib import Path
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-BUILDS = ["bash examples/digits/run.sh\n", "bash tests/run\n"]
+TESTED_ELSEWHERE = ["bash examples/gpt/run.sh", "bash tests/run", "cluster launch ssh"]
+SHORTER_JOB = ("stop.max_steps=10000\n", "stop.max_steps=1500\n")
 ADDRESS = "127.0.0.1:7080"
 SECONDS_MAX = 600
 DOWNLOAD = "import sys, huggingface_hub as hub; hub.snapshot_download(sys.argv[1], allow_patterns=['*.json', '*.safetensors'])"
@@ -86,7 +90,10 @@ class Terminal:
 
     def run(self, commands: str) -> str:
         after = self.scratch / "folder"
-        shell, log = self.start(f"{commands}\npwd >'{after}'")
+        state = self.scratch / "state.sh"
+        state.touch()
+        save = f"pwd >'{after}'; (export -p; declare -f) >'{state}'"
+        shell, log = self.start(f"source '{state}'\n{commands.replace(*SHORTER_JOB)}\n{save}")
         try:
             code: int | str = shell.wait(SECONDS_MAX)
         except subprocess.TimeoutExpired:
@@ -97,9 +104,12 @@ class Terminal:
 
     def close(self) -> None:
         for shell in self.started:
-            if shell.poll() is None:
-                os.killpg(shell.pid, signal.SIGKILL)
-                shell.wait()
+            # A shell that has ended may have left servers in its process group.
+            is_id_reused = shell.poll() is not None and Path(f"/proc/{shell.pid}").exists()
+            if not is_id_reused:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(shell.pid, signal.SIGKILL)
+            shell.wait()
 
 
 def follow(page: str, terminal: Terminal) -> None:
@@ -109,12 +119,12 @@ def follow(page: str, terminal: Terminal) -> None:
             absent = missing(text, printed)
             assert not absent, "the page shows, but nothing has printed:\n" + "\n".join(absent)
             compared += 1
-        elif language == "python":
-            name = re.match(r"# (\w+\.py)\n", text)
+        elif language in ("python", "toml"):
+            name = re.match(r"# (\w+\.(py|toml))\n", text)
             assert name, f"expected the name of a file in the first line:\n{text}"
             (terminal.folder / name[1]).write_text(text.replace(ADDRESS, terminal.address))
-        elif text not in BUILDS:
-            assert language == "sh", f"expected a block of sh, python or text:\n{text}"
+        elif language and not any(command in text for command in TESTED_ELSEWHERE):
+            assert language == "sh", f"expected a block of sh, python, toml or text:\n{text}"
             if not all(map(is_cached, re.findall(r"hf://([\w./-]+)", text))):
                 return
             print(f"$ {text}", end="", flush=True)
@@ -139,6 +149,9 @@ def main() -> None:
         # A page that tells its reader to install packages gets an environment that has them.
         if "`pip install" in page:
             folders.insert(1, str(Path(os.environ["COHORT_TEST_PYTHON"]).parent))
+        if "weed server" in page:
+            folders.insert(1, os.environ["COHORT_TEST_SEAWEEDFS"])
+            os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
         os.environ.update(PATH=":".join(folders), XDG_CONFIG_HOME=scratch, BROWSER="true")
         terminal = Terminal(Path(scratch))
         try:

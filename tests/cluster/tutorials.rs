@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
+use crate::common::network::own_network;
 use crate::common::{cluster, repository};
+use crate::main_job::s3::seaweedfs_folder;
 
 fn follow(page: &str) {
     if std::env::var("COHORT_TEST_PYTHON").is_err() {
@@ -24,6 +26,15 @@ fn follow(page: &str) {
 #[test]
 fn the_readme() {
     follow("README.md");
+}
+
+#[test]
+fn training_on_several_hosts() {
+    // The page uses fixed ports.
+    let Some(_network) = own_network() else { return };
+    if seaweedfs_folder().is_some() {
+        follow("docs/tutorials/multi-host.md");
+    }
 }
 
 #[test]

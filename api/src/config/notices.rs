@@ -17,6 +17,9 @@ pub struct NoticesSection {
     /// For the source "file": the worker leaves when this file appears. The file may be empty or
     /// contain JSON, such as {"deadline_seconds": 120, "reason": "maintenance"}.
     pub file: PathBuf,
+    /// The second place of a relative `file`. It is no setting: loading cluster.toml fills it in.
+    #[serde(skip)]
+    pub file_next_to_config: Option<PathBuf>,
     /// Metadata server to ask, such as "http://127.0.0.1:8099"; empty: the provider's own.
     pub endpoint: String,
     /// Time between two looks.
@@ -45,6 +48,7 @@ impl Default for NoticesSection {
         Self {
             sources: Vec::new(),
             file: PathBuf::new(),
+            file_next_to_config: None,
             endpoint: String::new(),
             interval: Span::seconds(1),
             act_on_rebalance: false,

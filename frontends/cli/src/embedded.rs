@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::config::{ClusterConfig, Member};
+use api::config::{ClusterConfig, Member, TlsSection};
 use api::protocol::app::PORT_FILE_VARIABLE;
 use api::protocol::data_plane::DataPlane;
 use api::units::Span;
@@ -23,10 +23,10 @@ use crate::args::Global;
 use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
 use crate::context::{Access, CLIENT_FILE, LOCK_FILE};
 use crate::error::{CliError, Context, Result};
-use crate::fronts;
 use crate::processes::own_program;
 use crate::signals::Signals;
 use crate::task_handlers::validate_job;
+use crate::{fronts, waiting};
 
 /// This file exists from when the cluster is asked to stop until it has stopped.
 pub const STOPPING_FILE: &str = "stopping";
@@ -195,6 +195,9 @@ impl Embedded {
             eprintln!(
                 "warning: this cluster is not offline, because ./cluster.toml only counts with `--config cluster.toml`"
             );
+        }
+        if !options.is_reader {
+            warn_about_unused_tls(&options.config.tls, &dir, options.is_temporary);
         }
         let listeners = bind(options.coordinators, options.port)?;
         make_private_folder(&dir)?;
@@ -374,7 +377,9 @@ async fn lock(dir: &Path, is_reader: bool) -> Result<Vec<Flock<File>>> {
     };
     // A reader looks again whether the cluster runs now.
     let attempts = if is_reader { 1 } else { RECORDS_ATTEMPTS };
-    let records = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts).await?;
+    let locking = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts);
+    let records =
+        waiting::announce("another command that reads this cluster's records", locking).await?;
     let records = records.ok_or_else(|| {
         let text = format!("another command reads the records in `{}`", dir.display());
         CliError::new(ExitClass::Conflict, text).with_hint("try again when it has ended")
@@ -418,6 +423,39 @@ fn already_runs(dir: &Path) -> CliError {
 pub async fn probe_store(config: &ClusterConfig) -> Result<()> {
     let store = store::Store::open(&config.store, &config.store_uri())?;
     Ok(store.probe().await?)
+}
+
+/// Describes each file of `[tls]` that cannot be opened.
+pub fn unreadable_tls_files(tls: &TlsSection) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (key, path) in [("ca", &tls.ca), ("certificate", &tls.certificate), ("key", &tls.key)] {
+        if !path.as_os_str().is_empty()
+            && let Err(error) = File::open(path)
+        {
+            problems.push(format!("tls.{key} `{}`: {error}", path.display()));
+        }
+    }
+    problems
+}
+
+/// An embedded cluster issues its own certificates. Missing files are no error, because earlier releases started anyway.
+fn warn_about_unused_tls(tls: &TlsSection, dir: &Path, is_temporary: bool) {
+    let own_folder = dir.join("tls");
+    let is_own = std::path::absolute(&tls.ca).is_ok_and(|ca| ca.starts_with(&own_folder));
+    if !tls.is_enabled() || is_own {
+        return;
+    }
+
+    let problems = unreadable_tls_files(tls);
+    for problem in &problems {
+        eprintln!("warning: {problem}");
+    }
+    if !is_temporary || !problems.is_empty() {
+        eprintln!(
+            "warning: [tls] is only for `cluster coordinator` and `cluster worker`; this cluster uses its own certificates in `{}`",
+            own_folder.display()
+        );
+    }
 }
 
 /// Returns an error if ranks could not use the certificates and addresses.

@@ -14,11 +14,12 @@ use client::{ClusterClient, Entry, Waits};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use serde_json::value::RawValue;
+use tokio::sync::watch;
 use tokio_stream::StreamExt;
 
 use crate::error::{CliError, Result};
-use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
+use crate::{output, waiting};
 
 /// Shortest time between two printed steps, so that log files stay short.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -86,11 +87,25 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
     })
 }
 
+/// Prints at most one line per [`LINE_INTERVAL`]. The latest line is delayed but never dropped, because it may explain
+/// a long wait. An empty line withdraws a pending one.
+async fn print_throttled(mut lines: watch::Receiver<String>) -> Infallible {
+    while lines.changed().await.is_ok() {
+        let line = lines.borrow_and_update().clone();
+        if !line.is_empty() {
+            eprintln!("{line}");
+            tokio::time::sleep(LINE_INTERVAL).await;
+        }
+    }
+    std::future::pending().await
+}
+
 /// Shows the progress of a record that is no workload until it ends, and returns it. With `json`, each change is an event.
 pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) -> Result<Entry> {
     let bar = if json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     set_template(&bar, "  [{bar:24}] {percent}% {wide_msg}");
-    let (mut said, mut said_at) = (String::new(), None::<Instant>);
+    let (latest_line, lines) = watch::channel(String::new());
+    let mut previous = String::new();
     #[allow(clippy::borrowed_box, reason = "the type of the watched records")]
     let has_ended = |record: &Box<RawValue>| {
         let Ok(Entry { row, .. }) = Entry::new(kind.to_owned(), record.clone()) else {
@@ -98,26 +113,29 @@ pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) ->
         };
         let [done, total] = ["done", "total"].map(|it| row.columns.get(it)?.as_u64());
         let text = output::cell(&sentence(row.phase, &row.reason));
-        // Why it waits may be its last change for a long time.
-        let is_due = row.phase == Phase::Queued
-            || said_at.is_none_or(|time| time.elapsed() >= LINE_INTERVAL);
         bar.set_length(total.unwrap_or(1).max(1));
         bar.set_position(done.unwrap_or(0));
         bar.set_message(text.clone());
-        if text != said && (json || (bar.is_hidden() && is_due && row.ended_ms.is_none())) {
-            match json {
-                true => output::json(&json!({
+
+        if text != previous {
+            if json {
+                output::json(&json!({
                     "event": "progress", "phase": row.phase, "reason": row.reason, "done": done, "total": total,
-                })),
-                false => eprintln!("{text}"),
+                }));
+            } else if bar.is_hidden() && row.phase == Phase::Queued {
+                eprintln!("{text}");
+                latest_line.send_replace(String::new());
+            } else if bar.is_hidden() && row.ended_ms.is_none() {
+                latest_line.send_replace(text.clone());
             }
-            (said, said_at) = (text, Some(Instant::now()));
+            previous = text;
         }
         row.ended_ms.is_some()
     };
     let ended = tokio::select! {
         ended = client.wait_until(kind, id, has_ended) => ended?,
         never = tell_wait(client, &bar, kind, id, json) => match never {},
+        never = print_throttled(lines) => match never {},
     };
     bar.finish_and_clear();
     let deleted = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
@@ -173,6 +191,19 @@ pub fn print_waiting(kind: &str, id: &str, reason: &str, step: Option<&str>) {
 
 /// Prints why a record waits, whenever that changes: as an event with `json`, or else above the bar.
 pub async fn tell_wait(
+    client: &ClusterClient,
+    bar: &ProgressBar,
+    kind: &str,
+    id: &str,
+    json: bool,
+) -> Infallible {
+    tokio::select! {
+        never = print_queue_reasons(client, bar, kind, id, json) => never,
+        never = waiting::print_setup_steps(client, bar, kind, id), if !json => never,
+    }
+}
+
+async fn print_queue_reasons(
     client: &ClusterClient,
     bar: &ProgressBar,
     kind: &str,

@@ -28,6 +28,7 @@ mod reader;
 mod retired;
 mod signals;
 mod task_handlers;
+mod waiting;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -60,7 +61,7 @@ fn main() -> ExitCode {
     if let Some(note) = note {
         eprintln!("note: {note}");
     }
-    start_logging(&cli.global);
+    start_logging(&cli.global, &cli.command);
     if matches!(cli.command, Command::Rank | Command::Replica)
         && let Err(error) = worker::confine()
     {
@@ -91,7 +92,9 @@ fn main() -> ExitCode {
     // Idle threads take blocking work in turns, so with the usual ten seconds, those of a burst would never end.
     let runtime = runtime.thread_keep_alive(Duration::from_millis(200)).enable_all().build();
     let runtime = runtime.or_internal("cannot start threads");
-    match runtime.and_then(|runtime| runtime.block_on(commands::run(cli))) {
+    let outcome = runtime.and_then(|runtime| runtime.block_on(commands::run(cli)));
+    client::refresh_working_folder();
+    match outcome {
         Ok(()) => ExitCode::from(ExitClass::Success.code()),
         Err(error) => {
             if json && !error.is_told_by_result() {
@@ -140,7 +143,7 @@ fn raise_file_limit() {
 }
 
 /// Logs go to standard error; only results go to standard output.
-fn start_logging(global: &Global) {
+fn start_logging(global: &Global, command: &Command) {
     let level = match global.verbose {
         // s3s logs each refused request as two errors. The audit log has them. The verifier logs each connection with a
         // wrong certificate, whose error says the same.
@@ -149,7 +152,13 @@ fn start_logging(global: &Global) {
         2 => "debug",
         _ => "trace",
     };
-    let filter = EnvFilter::try_from_env("COHORT_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    // Events with the target `status` say that a server is ready, or what it waits for. `cluster up` prints its own summary.
+    let is_server =
+        matches!(command, Command::Coordinator(_) | Command::Worker(_) | Command::Join(_));
+    let directives = if is_server { format!("{level},status=info") } else { level.to_owned() };
+
+    let filter =
+        EnvFilter::try_from_env("COHORT_LOG").unwrap_or_else(|_| EnvFilter::new(directives));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_timer(stamp as fn(&mut Writer<'_>) -> _)

@@ -137,8 +137,9 @@ impl Notices {
                     tasks.spawn(watch(azure, pace.interval, next()));
                 }
                 NoticeSource::File => {
-                    let file = NoticeFile::new(section.file.clone());
-                    tasks.spawn(watch(file, pace.interval, next()));
+                    for path in std::iter::once(&section.file).chain(&section.file_next_to_config) {
+                        tasks.spawn(watch(NoticeFile::new(path.clone()), pace.interval, next()));
+                    }
                 }
             }
         }

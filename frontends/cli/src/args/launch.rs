@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use api::Name;
 use clap::{Args, Subcommand};
 
 /// `cluster launch …`.
@@ -29,7 +30,15 @@ pub enum LaunchPlace {
         /// Another option of sbatch, such as --option=--time=8:00:00. May be repeated.
         #[arg(long, value_name = "OPTION", allow_hyphen_values = true)]
         option: Vec<String>,
-        /// The program and its arguments.
+        /// Where checkpoints and models go: a bucket, such as s3://bucket/cohort, or a shared folder [default: a folder in
+        /// .cohort for each Slurm job].
+        #[arg(long, value_name = "URI")]
+        store: Option<String>,
+        /// Name of the run. A later Slurm job with the same name and store continues it [default: the name in the job file,
+        /// or else slurm-JOB_ID].
+        #[arg(long, requires = "store")]
+        name: Option<Name>,
+        /// The program and its arguments. Or the job file of a built-in algorithm, and options of `cluster submit`.
         #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
         command: Vec<String>,
     },

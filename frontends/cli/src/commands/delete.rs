@@ -17,7 +17,7 @@ use super::{BY_NAME, ByName, models, named};
 use crate::args::Global;
 use crate::context::connect;
 use crate::error::{CliError, Result};
-use crate::output;
+use crate::{output, waiting};
 
 /// How long to wait until the children of a record have stopped.
 const CHILDREN_WAIT: Duration = Duration::from_secs(60);
@@ -83,13 +83,16 @@ async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<
             && it.row.phase == Phase::Stopping
     };
     let begun = Instant::now();
-    let found = loop {
-        let found = named::find(client, &kinds, name, |_| true).await;
-        if !found.as_ref().is_ok_and(is_stopping) || begun.elapsed() > CHILDREN_WAIT {
-            break found;
+    let lookup = async {
+        loop {
+            let found = named::find(client, &kinds, name, |_| true).await;
+            if !found.as_ref().is_ok_and(is_stopping) || begun.elapsed() > CHILDREN_WAIT {
+                break found;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
     };
+    let found = waiting::announce(&format!("`{name}` to be ready for deletion"), lookup).await;
     match found {
         Ok(Entry { kind, row, .. }) if kind == KIND_ENDPOINT && !row.phase.is_terminal() => {
             let text = format!("endpoint `{name}` is {}: {}", row.phase, row.phase.how_to_end());
@@ -128,6 +131,7 @@ async fn delete_one(
     let mut is_gone = true;
     if owned.is_empty() && kind != KIND_MODEL {
         let gone = client.wait_until(kind, id, |_: &IgnoredAny| false);
+        let gone = waiting::announce("the deletion of the records that it owns", gone);
         is_gone = tokio::time::timeout(CHILDREN_WAIT, gone).await.ok().transpose()?.is_some();
     }
     let kind = noun(kind);

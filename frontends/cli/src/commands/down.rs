@@ -12,7 +12,7 @@ use crate::args::Global;
 use crate::context::{Access, LOCK_FILE, cluster_dir, is_running};
 use crate::embedded::STOPPING_FILE;
 use crate::error::{CliError, Context, Result};
-use crate::output;
+use crate::{output, waiting};
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// A cluster that starts writes its process id within so many intervals.
@@ -33,9 +33,12 @@ pub async fn down(global: &Global) -> Result<()> {
         }
         // It may be suspended by Ctrl-Z.
         let _ = kill(pid, Signal::SIGCONT);
-        while !has_ended(pid) {
-            tokio::time::sleep(INTERVAL).await;
-        }
+        let exit = async {
+            while !has_ended(pid) {
+                tokio::time::sleep(INTERVAL).await;
+            }
+        };
+        waiting::announce("the jobs to save their state, and the cluster to stop", exit).await;
     }
     let text = match pid {
         Some(_) => format!("the cluster in `{}` has stopped", dir.display()),

@@ -34,7 +34,7 @@ use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::follow::sentence;
-use crate::{http, hub, output};
+use crate::{http, hub, output, waiting};
 
 /// How long `cluster deploy` waits.
 const WAIT: Duration = Duration::from_secs(120);
@@ -153,7 +153,8 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     };
     let name = name.unwrap_or_else(|| model.name.clone());
     // One that is stopping still has the name.
-    wait(&client, &name, |endpoint| endpoint.desired == Desired::Running).await?;
+    let name_is_free = wait(&client, &name, |endpoint| endpoint.desired == Desired::Running);
+    waiting::announce(&format!("the endpoint name `{name}` to be available"), name_is_free).await?;
     let files = crate::context::files(global).await;
     let begun =
         client.applied::<Endpoint>(edit(args, model.to_string(), &files).of(name.clone())).await?;
@@ -181,8 +182,12 @@ async fn conclude(
 ) -> Result<()> {
     let failed =
         |text: String| CliError::new(ExitClass::JobFailed, format!("endpoint `{name}` {text}"));
+    let awaited = format!("the replicas of `{name}` to start and load the model");
+    let changed = wait(client, name, |endpoint| endpoint.status.change.is_none());
+    let no_bar = indicatif::ProgressBar::hidden();
     let endpoint = tokio::select! {
-        endpoint = wait(client, name, |endpoint| endpoint.status.change.is_none()) => endpoint?,
+        endpoint = waiting::announce(&awaited, changed) => endpoint?,
+        never = waiting::print_setup_steps(client, &no_bar, KIND_ENDPOINT, name.as_str()) => match never {},
         never = tell_waits(client, name) => match never {},
     };
     let endpoint = endpoint.filter(|endpoint| endpoint.desired == Desired::Running);
@@ -210,10 +215,24 @@ async fn conclude(
     let Some(replicas) = client.replicas(&first.workload).await.optional()? else {
         return waits(status.reason.clone());
     };
+    // Even without a change, the replicas may have died, or be unknown to a new leader.
+    let replicas = if status.change.is_none() {
+        wait_until_serving(client, replicas).await?
+    } else {
+        replicas
+    };
+    if replicas.status.phase.is_terminal() {
+        return Err(failed(sentence(replicas.status.phase, &replicas.status.reason)));
+    }
     // The others may still be starting, one after another.
-    let mut ready =
-        replicas.status.gang.iter().filter(|it| replicas.status.replicas.contains_key(&it.rank));
-    if status.change.is_some() && !ready.any(|place| first.replicas().is_for(place)) {
+    let mut ready = replicas
+        .status
+        .gang
+        .iter()
+        .filter(|it| replicas.status.ready_replicas().any(|rank| rank == it.rank));
+    if !is_serving(&replicas)
+        || status.change.is_some() && !ready.any(|place| first.replicas().is_for(place))
+    {
         return waits(format!(
             "is still {} after {} s: {}; it goes on until it is ready (see `cluster logs {name}`), or until `cluster stop {name} --endpoint`",
             replicas.status.phase,
@@ -247,6 +266,31 @@ async fn conclude(
         eprintln!("warning: `{name}` cannot have all its replicas, and {}", it.reason);
     }
     Ok(())
+}
+
+/// Whether a replica is ready, or none is needed until a request comes.
+fn is_serving(replicas: &ReplicasRecord) -> bool {
+    replicas.spec.replicas() == 0 || replicas.status.ready_replicas().next().is_some()
+}
+
+/// Returns the replicas' record as soon as they serve or have ended, or else after [`WAIT`].
+async fn wait_until_serving(
+    client: &ClusterClient,
+    replicas: ReplicasRecord,
+) -> Result<ReplicasRecord> {
+    let is_settled = |it: &ReplicasRecord| is_serving(it) || it.status.phase.is_terminal();
+    if is_settled(&replicas) {
+        return Ok(replicas);
+    }
+    eprintln!(
+        "no replica of `{}` is ready: {}",
+        replicas.name,
+        worker::plain(&replicas.status.reason)
+    );
+    match timeout(WAIT, client.wait_until(KIND_REPLICAS, replicas.id.as_str(), is_settled)).await {
+        Ok(found) => Ok(found?.unwrap_or_else(|| replicas.clone())),
+        Err(_) => Ok(client.replicas(&replicas.name).await?),
+    }
 }
 
 /// Prints why new replicas find no room, whenever that changes.
@@ -349,7 +393,8 @@ pub async fn list(global: &Global) -> Result<()> {
     let shown: Vec<ReplicasRecord> =
         workloads.iter().filter(|one| !is_replaced(one)).cloned().collect();
     let row = |one: &ReplicasRecord| {
-        let mut replicas = format!("{} of {}", one.status.replicas.len(), one.spec.replicas());
+        let mut replicas =
+            format!("{} of {}", one.status.ready_replicas().count(), one.spec.replicas());
         let (mut share, mut reason) = ("-".to_owned(), one.status.reason.clone());
         match why(one) {
             Some(why) if one.status.phase == Phase::Queued => reason = why,

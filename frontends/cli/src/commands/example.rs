@@ -57,6 +57,12 @@ macro_rules! algorithm {
 // `rust-lm` is missing because it trains on the sources of the crates in the repository's Cargo.lock.
 const EXAMPLES: &[Example] = &[
     Example {
+        name: "gpt",
+        description: "train a small GPT with data and pipeline parallelism; includes the text",
+        files: files!("gpt" => "": ["README.md", "job.toml", "shakespeare.txt.gz"]),
+        next: &["cluster submit --local job.toml"],
+    },
+    Example {
         name: "table",
         description: "from a CSV file to a monitored endpoint in one command; needs Python",
         files: files!("table" => "": ["README.md"], "churn" => "": ["customers.csv.gz"]),

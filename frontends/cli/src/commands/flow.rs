@@ -23,7 +23,7 @@ use crate::context::{Access, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
-use crate::{context, follow, output};
+use crate::{context, follow, output, waiting};
 
 /// `cluster flow`.
 #[derive(Debug, Subcommand)]
@@ -259,7 +259,8 @@ async fn finish(
     let (id, name) = (started.id(), command.name.as_str());
     follow::outcome(name, &followed.unwrap_or_else(|error| output::end_unread(&error)))?;
     let is_over = |it: &Workload<CommandSpec>| !is_unpublished(&it.spec.outputs, &it.status);
-    let ended = client.wait_until(KIND_COMMAND, id, is_over).await?;
+    let published = client.wait_until(KIND_COMMAND, id, is_over);
+    let ended = waiting::announce("the results to be copied to the output", published).await?;
     let status = ended.ok_or_else(|| ClientError::NotFound(format!("`{id}` was deleted")))?.status;
     follow::outcome(name, &status)?;
     let version = status.model_version.unwrap_or(1);

@@ -25,7 +25,9 @@ const UNIT: &str = include_str!("../../examples/launch/systemd/cohort@.service")
 /// The line with which `ssh.sh` reads the unit in a checkout.
 const READS_UNIT: &str = r#"cat "$(dirname "$0")/systemd/cohort@.service""#;
 /// SHA-256 of the scripts that earlier releases wrote.
-const RELEASED: [&str; 4] = [
+const RELEASED: [&str; 6] = [
+    "1286e895b969fbcec49cf9aa833e8162c6d64d12426ee4f19e1e7b58ec6e156a",
+    "4a94067b49aab9114b300da15fab2d90d4882e025c43b7cd67180b01d523af74",
     "d693ecec8c82fc46eab69419b7ef0b54db260fd894d5b868b9654d8ab3290855",
     "965d586d2dde52658a09bd6b6eb10c0f035b323984ba319d6ea0ccf450be04fa",
     "8f0c0f712be853e16929334d68155d4a47d80c4c6263aeab9254bd315ab4ad2d",
@@ -36,16 +38,7 @@ const K8S_CLIENT: &str = "kubectl port-forward service/cohort 7070 7080";
 
 /// Writes the file and, with `--apply`, carries it out.
 pub fn launch(global: &Global, args: &Launch) -> Result<()> {
-    if let LaunchPlace::Ssh { store, .. } | LaunchPlace::K8s { store, .. } = &args.place {
-        // Pods share no folder.
-        let is_shared =
-            matches!(args.place, LaunchPlace::Ssh { .. }) && store.starts_with("file:///");
-        if !(is_shared || is_object(store)) || store.contains(char::is_control) {
-            return Err(CliError::usage(format!(
-                "--store {store}: expected an address such as s3://bucket/cohort"
-            )));
-        }
-    }
+    check_store(&args.place)?;
     let (name, (text, client)) = match &args.place {
         LaunchPlace::Slurm { .. } => ("slurm.sh", (SLURM.to_owned(), None)),
         LaunchPlace::Ssh { .. } => {
@@ -65,6 +58,26 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     let document = json!({ "file": file, "command": command });
     let text = format!("wrote {}; now run: {}", file.display(), quoted(&command)?);
     output::result(global, &document, &text);
+    Ok(())
+}
+
+/// Refuses a store address that the hosts cannot share.
+fn check_store(place: &LaunchPlace) -> Result<()> {
+    let store = match place {
+        LaunchPlace::Slurm { store: None, .. } => return Ok(()),
+        LaunchPlace::Slurm { store: Some(store), .. }
+        | LaunchPlace::Ssh { store, .. }
+        | LaunchPlace::K8s { store, .. } => store,
+    };
+
+    // Pods share no folder.
+    let is_shared_folder =
+        !matches!(place, LaunchPlace::K8s { .. }) && store.starts_with("file:///");
+    if !(is_shared_folder || is_object(store)) || store.contains(char::is_control) {
+        return Err(CliError::usage(format!(
+            "--store {store}: expected an address such as s3://bucket/cohort"
+        )));
+    }
     Ok(())
 }
 
@@ -88,9 +101,14 @@ fn write(file: &Path, text: &str) -> Result<()> {
 fn command(place: &LaunchPlace, file: &Path) -> Vec<String> {
     let file = Path::new(".").join(file).to_string_lossy().into_owned();
     match place {
-        LaunchPlace::Slurm { nodes, option, command } => {
-            let sbatch = ["sbatch".to_owned(), format!("--nodes={nodes}")];
-            sbatch.into_iter().chain(option.clone()).chain([file]).chain(command.clone()).collect()
+        LaunchPlace::Slurm { nodes, option, store, name, command } => {
+            let mut words = vec!["sbatch".to_owned(), format!("--nodes={nodes}")];
+            words.extend_from_slice(option);
+            words.push(file);
+            words.extend(store.iter().map(|store| format!("--store={store}")));
+            words.extend(name.iter().map(|name| format!("--name={name}")));
+            words.extend_from_slice(command);
+            words
         }
         LaunchPlace::Ssh { store, hosts } => {
             [file, store.clone()].into_iter().chain(hosts.clone()).collect()

@@ -30,7 +30,8 @@ pub async fn show(global: &Global) -> Result<()> {
         ]
     };
     let header = ["place", "name", "project", "user", "priority", "waited", "why"];
-    output::table(&header, view.waiting.iter().map(row).collect(), "nothing waits");
+    let if_empty = "nothing waits for a slot; `cluster jobs` shows what is starting or running";
+    output::table(&header, view.waiting.iter().map(row).collect(), if_empty);
     if view.projects.iter().any(|it| it.project != DEFAULT_PROJECT || !it.quota.is_empty()) {
         let row = |it: &Share| {
             let numbers = [it.running.into(), it.waiting.into(), it.gpus as f64, it.cpus];

@@ -14,18 +14,21 @@ use api::{Name, NodeId};
 use coordinator::{Coordinator, CoordinatorOptions};
 use store::{Store, StoreError};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{info, warn};
 use worker::{Worker, WorkerOptions};
 
 use crate::args::{CoordinatorArgs, Global, WorkerArgs};
 use crate::certificates::make_private_folder;
 use crate::context::load_config;
-use crate::embedded::{probe_data_plane, probe_store};
+use crate::embedded::{probe_data_plane, probe_store, unreadable_tls_files};
 use crate::error::{CliError, Context, Result};
-use crate::fronts;
 use crate::processes::{die_with_replay, own_program};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::task_handlers::validate_job;
+use crate::{fronts, waiting};
+
+const MISSING_TLS_HINT: &str = "`cluster certs` creates these files; a relative path is looked up in the \
+    current folder, then next to cluster.toml";
 
 fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
     if global.config.is_none() {
@@ -33,7 +36,13 @@ fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
             .with_hint("`cluster up` runs a cluster on this machine without a configuration"));
     }
     die_with_replay()?;
-    load_config(global)
+    let config = load_config(global)?;
+
+    let problems = unreadable_tls_files(&config.tls);
+    if !problems.is_empty() {
+        return Err(CliError::usage(problems.join("; ")).with_hint(MISSING_TLS_HINT));
+    }
+    Ok(config)
 }
 
 /// How long to wait for the store when its encryption key is checked.
@@ -44,7 +53,8 @@ const KEY_WAIT: Duration = Duration::from_secs(10);
 /// answer, there is only a warning, because it may answer later.
 async fn check_store_key(config: &ClusterConfig) -> Result<()> {
     let store = Store::open(&config.store, &config.store.uri)?;
-    match tokio::time::timeout(KEY_WAIT, store.check_key()).await {
+    let awaited = format!("the store {} to answer", config.store.uri);
+    match tokio::time::timeout(KEY_WAIT, waiting::announce(&awaited, store.check_key())).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.is_key_mistake() || matches!(error, StoreError::Corrupt { .. }) => {
             return Err(error.into());
@@ -53,6 +63,13 @@ async fn check_store_key(config: &ClusterConfig) -> Result<()> {
         Err(_) => warn!("cannot check the encryption key of the store: it does not answer"),
     }
     Ok(())
+}
+
+/// A relative `cluster.dir` depends on where the server starts, so the operator must see which folder it is.
+fn log_state_folder(folder: &Path) {
+    let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
+    let state = if folder.exists() { "the existing state" } else { "an empty state" };
+    info!(target: "status", "starting with {state} in `{}`", folder.display());
 }
 
 /// `cluster coordinator`.
@@ -66,6 +83,8 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
     }
     let keys = store::SigningKeys::of_token(read_token(&config.cluster.token_file)?);
     make_private_folder(&config.cluster.dir)?;
+    log_state_folder(&config.cluster.dir.join(format!("raft/{}", config.coordinator.node)));
+    info!(target: "status", "waiting for the store {} to pass a write test", config.store_uri());
     probe_store(&config).await?;
     let shutdown = stop_on_signal()?;
     let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &keys)?;
@@ -127,6 +146,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         config,
         is_temporary: false,
     };
+    log_state_folder(&options.dir);
     let shutdown = stop_on_signal()?;
     Ok(Worker::run(options, shutdown).await?)
 }

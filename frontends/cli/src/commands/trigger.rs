@@ -22,8 +22,8 @@ use super::{run, table, template};
 use crate::args::{Global, JobFile, Submit};
 use crate::context::Access;
 use crate::error::{CliError, Result};
-use crate::output;
 use crate::reader::Reader;
+use crate::{output, waiting};
 
 /// `cluster trigger …`.
 #[derive(Debug, Subcommand)]
@@ -225,7 +225,7 @@ async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> 
     let run = match args.submit.clone() {
         Some(path) => {
             let job = JobFile { path, overrides: args.overrides.clone() };
-            let file = Submit { job, experiment: None, local: false, follow: false };
+            let file = Submit { job, experiment: None, local: false, follow: false, resume: false };
             template::of_file(global, &file, &args.param).await?
         }
         None => {
@@ -265,7 +265,10 @@ pub async fn create(global: &Global, args: &Create) -> Result<()> {
             let is_over = it.status.seen.is_some() || it.status.problem.is_some();
             it.revision >= record.revision && is_over || it.desired != Desired::Running
         };
-        record = client.wait_until(Trigger::NAME, name, has_looked).await?.unwrap_or(record);
+        let listed = client.wait_until(Trigger::NAME, name, has_looked);
+        record = waiting::announce("the first listing of the watched objects", listed)
+            .await?
+            .unwrap_or(record);
     }
     if let Some(problem) = record.status.problem.as_ref().filter(|_| record.status.seen.is_none()) {
         if record.revision == 1 {

@@ -4,12 +4,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use super::{CLIENT_FILE, DIR_DEFAULT, LOCK_FILE, LOGIN_FILE, login_folder};
+use super::{Access, CLIENT_FILE, DIR_DEFAULT, LOCK_FILE, LOGIN_FILE, login_folder};
 use crate::args::Global;
 use crate::output;
 
 /// The folder of the cluster to use: that of --dir, or else `.cohort`. If that has no cluster and nothing names one, it is
-/// the nearest `.cohort` above.
+/// the nearest `.cohort` above. With --config, it may be the one next to that file.
 pub fn cluster_dir(global: &Global) -> PathBuf {
     let found = || {
         let is_settled = global.own_cluster.0
@@ -32,7 +32,25 @@ pub fn cluster_dir(global: &Global) -> PathBuf {
             }
         }
     };
-    global.dir.clone().or_else(found).unwrap_or_else(|| DIR_DEFAULT.into())
+    global
+        .dir
+        .clone()
+        .or_else(found)
+        .or_else(|| next_to_config(global))
+        .unwrap_or_else(|| DIR_DEFAULT.into())
+}
+
+/// The folder next to the --config file, if `cluster up` has run there with that file, and the current folder has no cluster.
+fn next_to_config(global: &Global) -> Option<PathBuf> {
+    let config_file = global.config.as_deref()?;
+    if global.own_cluster.0 || has_cluster(Path::new(DIR_DEFAULT)) {
+        return None;
+    }
+
+    let dir = config_file.with_file_name(DIR_DEFAULT);
+    let is_own = dir.symlink_metadata().ok()?.uid() == nix::unistd::geteuid().as_raw();
+    let started_with = Access::read(&dir).ok()?.config?.canonicalize().ok()?;
+    (is_own && started_with == config_file.canonicalize().ok()?).then_some(dir)
 }
 
 /// Whether a folder has a cluster, a login or a host's settings, and not only local runs. One that cannot be read may.

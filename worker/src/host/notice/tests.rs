@@ -24,6 +24,7 @@ fn section(fake: &Fake, source: NoticeSource) -> NoticesSection {
     NoticesSection {
         sources: vec![source],
         file: PathBuf::new(),
+        file_next_to_config: None,
         endpoint: fake.endpoint.clone(),
         interval: Span::millis(10),
         act_on_rebalance: false,

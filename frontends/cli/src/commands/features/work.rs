@@ -15,7 +15,7 @@ use crate::commands::named;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
-use crate::{follow, output};
+use crate::{follow, output, waiting};
 
 /// After this time, the user is told what the command waits for.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
@@ -62,7 +62,8 @@ pub(super) async fn run(global: &Global, work: Work<'_>, beside: &Path) -> Resul
         if let Some(status) = found.ok().map(|it| it.status).filter(|_| !global.json) {
             eprintln!("`{id}` {}", follow::sentence(status.phase, &status.reason));
         }
-        std::future::pending::<std::convert::Infallible>().await
+        let no_bar = indicatif::ProgressBar::hidden();
+        waiting::print_setup_steps(&client, &no_bar, KIND_COMMAND, id.as_str()).await
     };
     let ended = tokio::select! {
         ended = client.wait_until(KIND_COMMAND, id.as_str(), has_ended) => ended?,

@@ -18,7 +18,7 @@ use super::{content_type, endpoint_url, request_body};
 use crate::args::{Global, Predict, Queued};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
-use crate::{http, output};
+use crate::{http, output, waiting};
 
 /// The pause between two questions for a result doubles from the first to the longest one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
@@ -147,27 +147,34 @@ async fn fetch(
     waits: bool,
 ) -> Result<()> {
     let (name, mut pause, mut answered) = (&args.model, PAUSES.0, Instant::now());
-    let mut answer = loop {
-        match answer(&url, request(global, name, Method::GET, &format!("{url}/{id}"))?).await {
-            Ok(answer) if answer.status() != StatusCode::ACCEPTED => break answer,
-            Ok(_) if waits => answered = Instant::now(),
-            Ok(_) => {
-                let error =
-                    CliError::new(ExitClass::Unavailable, format!("request {id} has not ended"));
-                return Err(error.with_hint("--wait waits for it"));
+    let polling = async {
+        loop {
+            match answer(&url, request(global, name, Method::GET, &format!("{url}/{id}"))?).await {
+                Ok(answer) if answer.status() != StatusCode::ACCEPTED => return Ok(answer),
+                Ok(_) if waits => answered = Instant::now(),
+                Ok(_) => {
+                    let error = CliError::new(
+                        ExitClass::Unavailable,
+                        format!("request {id} has not ended"),
+                    );
+                    return Err(error.with_hint("--wait waits for it"));
+                }
+                Err(error)
+                    if waits
+                        && error.class() == ExitClass::Unavailable
+                        && answered.elapsed() < PATIENCE =>
+                {
+                    if let Ok(current) = queue_url(global, name).await {
+                        url = current;
+                    }
+                }
+                Err(error) => return Err(error),
             }
-            Err(error)
-                if waits
-                    && error.class() == ExitClass::Unavailable
-                    && answered.elapsed() < PATIENCE =>
-            {
-                url = queue_url(global, name).await.unwrap_or(url);
-            }
-            Err(error) => return Err(error),
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSES.1);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSES.1);
     };
+    let mut answer = waiting::announce(&format!("the response to request {id}"), polling).await?;
     let broken = |error| http::no_answer(&url, &error);
     if !answer.status().is_success() {
         let mut text = Vec::new();

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::error::{CliError, Result};
-use crate::{follow, output};
+use crate::{follow, output, waiting};
 
 /// Tells of each step that begins or ends, and then prints the result. Returns an error unless the run has succeeded.
 pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<()> {
@@ -92,6 +92,7 @@ pub async fn follow(
     tokio::select! {
         ended = client.wait_until(KIND_PIPELINE_RUN, id, has_ended) => drop(ended?),
         never = tell_waits(client, bar, id, global.json) => match never {},
+        never = waiting::print_setup_steps(client, bar, KIND_PIPELINE_RUN, id), if !global.json => match never {},
     }
     bar.finish_and_clear();
     let run = client.record::<PipelineRun>(id).await?;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{or_dash, whole};
 use crate::args::{BudgetFlags, CleanupFlags, Global, QuotaFlags};
 use crate::error::{CliError, Result};
-use crate::output;
+use crate::{output, waiting};
 
 /// How often it looks whether a project is gone.
 const POLL: Duration = Duration::from_millis(50);
@@ -153,11 +153,9 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
 }
 
 /// Waits until the leader has set its files aside, and the name is free.
-async fn remove(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let known = client.record::<Project>(name).await.ok();
-    let id = client.delete(Project::NAME, name).await?;
+async fn wait_for_removal(client: &ClusterClient, id: &str) -> Result<()> {
     loop {
-        match client.record::<Project>(&id).await {
+        match client.record::<Project>(id).await {
             Ok(found) if found.desired == Desired::Deleted => {
                 if let Some(why) = found.status.warning {
                     let text = format!("project `{id}` is not removed yet: {why}");
@@ -165,16 +163,25 @@ async fn remove(global: &Global, client: &ClusterClient, name: &str) -> Result<(
                     return Err(CliError::new(ExitClass::Unavailable, text).with_hint(hint));
                 }
             }
-            Ok(_) | Err(ClientError::NotFound(_)) => break,
+            Ok(_) | Err(ClientError::NotFound(_)) => return Ok(()),
             Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+async fn remove(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
+    let known = client.record::<Project>(name).await.ok();
+    let id = client.delete(Project::NAME, name).await?;
+    waiting::announce("the project's files to be moved", wait_for_removal(client, &id)).await?;
+
     let mut text = format!("removed project `{id}`");
     if let Some(known) = known {
         let (store, folder) = (client.whoami().await?.store_uri, Leftovers::of(&known).folder);
         let place = store::buckets::default_uri(&store, &format!("projects/{folder}/"));
-        text += &format!("; any files that it had are now in {place}, for administrators only");
+        text += &format!(
+            "; any files that it had are now in {place}, for administrators only (if other clusters use the store, they stay in place)"
+        );
     }
     output::result(global, &json!({ "kind": Project::NAME, "id": id }), &text);
     Ok(())

@@ -1,0 +1,111 @@
+//! Tells the user what a command is waiting for, so that a long wait does not look like a hang.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use api::pb::LogsRequest;
+use api::protocol::query::{Condition, Operator, Query};
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::analysis::Analysis;
+use coordinator_core::kinds::transform::Transform;
+use coordinator_core::kinds::tuning::Tuning;
+use coordinator_core::kinds::{Envelope, Kind};
+use indicatif::ProgressBar;
+use serde_json::Value;
+use tokio_stream::StreamExt;
+
+use crate::output;
+
+/// Shorter waits need no message.
+const QUIET_TIME: Duration = Duration::from_secs(2);
+/// A setup step that began this long before the wait may still be running.
+const LOOK_BACK_MS: u64 = 10_000;
+/// How often to check whether a newer workload has started.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The prefix of the lines that Cohort itself writes into a task's log.
+const NOTE_PREFIX: &str = "cluster: ";
+/// The words with which these lines announce slow steps.
+const SLOW_STEPS: &str = "installing|adding|building|getting|unpacking|download|waiting";
+/// The kinds that own workloads, and can themselves belong to a pipeline run or a monitor.
+const NESTED_KINDS: [&str; 3] = [Analysis::NAME, Transform::NAME, Tuning::NAME];
+
+/// Awaits `work`, and prints "waiting for WHAT" if it takes a while.
+pub async fn announce<T>(what: &str, work: impl Future<Output = T>) -> T {
+    let mut work = Box::pin(work);
+    if let Ok(result) = tokio::time::timeout(QUIET_TIME, &mut work).await {
+        return result;
+    }
+    eprintln!("waiting for {}", output::cell(what));
+    work.await
+}
+
+/// Prints the slow setup steps of a record's workloads, such as installing packages, above the bar.
+/// It is for commands that do not show the log.
+pub async fn print_setup_steps(
+    client: &ClusterClient,
+    bar: &ProgressBar,
+    kind: &str,
+    id: &str,
+) -> Infallible {
+    let since_ms = api::now_ms().saturating_sub(LOOK_BACK_MS);
+    let mut printed = BTreeSet::new();
+    loop {
+        tokio::time::sleep(QUIET_TIME).await;
+
+        // The caller's own watch reports errors.
+        let Ok(Some(workload)) = newest_active_workload(client, kind, id).await else { continue };
+        let request = LogsRequest {
+            job: format!("@{workload}"),
+            follow: true,
+            since_ms,
+            patterns: vec![format!("^{NOTE_PREFIX}.*\\b({SLOW_STEPS})")],
+            ..LogsRequest::default()
+        };
+        let Ok(mut lines) = client.read_logs(request).await else { continue };
+
+        loop {
+            let line = match tokio::time::timeout(RECHECK_INTERVAL, lines.next()).await {
+                Ok(Some(Ok(line))) => line,
+                Ok(_) => break,
+                Err(_) => match newest_active_workload(client, kind, id).await {
+                    Ok(Some(newest)) if newest != workload => break,
+                    _ => continue,
+                },
+            };
+            if let Some(step) = line.text.strip_prefix(NOTE_PREFIX)
+                && printed.insert(step.to_owned())
+            {
+                bar.suspend(|| eprintln!("{}", output::cell(step)));
+            }
+        }
+    }
+}
+
+/// Descends from a record through its newest unfinished children, and returns the id of the workload at the end.
+async fn newest_active_workload(
+    client: &ClusterClient,
+    kind: &str,
+    id: &str,
+) -> Result<Option<String>, ClientError> {
+    let mut kind = kind.to_owned();
+    let mut id = id.to_owned();
+    while !api::Spec::KINDS.contains(&kind.as_str()) {
+        let query = Query {
+            kinds: api::Spec::KINDS.iter().chain(&NESTED_KINDS).map(ToString::to_string).collect(),
+            filter: vec![
+                Condition::new("parent", Operator::Equal, format!("{kind}/{id}")),
+                Condition::new("ended", Operator::Equal, Value::Null),
+            ],
+            descending: true,
+            limit: Some(1),
+            ..Query::default()
+        };
+        let Some(child) = client.query::<Envelope>(&query).await?.records.pop() else {
+            return Ok(None);
+        };
+        kind = child.kind;
+        id = child.record.id;
+    }
+    Ok(Some(id))
+}
