@@ -18,7 +18,7 @@ seconds() {
     local TIMEFORMAT='%U %S'
     (
         cd "$work/clone" && cargo fetch -q --locked &&
-            { time COHORT_TEST_CACHE=$work/cache UV_CACHE_DIR=$work/cache/downloads "${@:2}" >"$work/log" 2>&1; } 2>"$work/time"
+            { time COHORT_TEST_CACHE=$work/cache XDG_CACHE_HOME=$work/cache/downloads "${@:2}" >"$work/log" 2>&1; } 2>"$work/time"
     ) || { tail -n 50 "$work/log" >&2; return 1; }
     awk '{ print $1 + $2 }' "$work/time"
 }

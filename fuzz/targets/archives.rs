@@ -25,13 +25,13 @@ mod exec {
 
         pub struct Recipe<'a> {
             pub is_usable: &'a dyn Fn(&Path) -> bool,
-            pub is_fresh: bool,
+            pub verifies_size: bool,
             make: Make<'a>,
         }
 
         impl<'a> Recipe<'a> {
             pub fn new(make: Make<'a>) -> Self {
-                Self { is_usable: &|_| true, is_fresh: false, make }
+                Self { is_usable: &|_| true, verifies_size: false, make }
             }
         }
 

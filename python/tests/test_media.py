@@ -145,6 +145,7 @@ def test_a_proxy_is_asked_only_for_allowed_hosts(server, monkeypatch):
 def test_bad_downloads_are_refused(server, monkeypatch):
     monkeypatch.setattr(media, "BYTES_MAX", 10)
     for inputs, expected in [
+        (f"concat:{__file__}", "expected an http"),
         ("tcp://inner.test:80", "expected an http"),
         ("async:http://inner.test/", "expected an http"),
         (f"{server.url}/?to=file://{__file__}", "expected an http"),

@@ -38,9 +38,22 @@ FORBIDDEN_NETWORKS = (
 # IPv6 addresses that end with an IPv4 address: mapped, translated, compatible, and NAT64.
 EMBEDDING_NETWORKS = ("::ffff:0:0/96", "::ffff:0:0:0/96", "::/96", "64:ff9b::/32")
 # The strings below these keys are never opened.
-TEXT_KEYS = ("text", "content", "question", "prompt", "candidate_labels", "word_boxes")
-# Also FFmpeg's nested protocols, such as `async:http://`.
-URL_START = re.compile(r"\s*[A-Za-z][^\s/]*://")
+TEXT_KEYS = (
+    "text",
+    "content",
+    "question",
+    "prompt",
+    "candidate_labels",
+    "word_boxes",
+    "hypothesis_template",
+    "prefix",
+    "stop_sequence",
+    "stop_strings",
+)
+# Also FFmpeg's protocols, which can be nested and need no slashes.
+URL_START = re.compile(
+    r"\s*[A-Za-z][^\s/]*://|(file|concatf?|subfile|async|cache|crypto|pipe|fd|unix|tcp|udp|https?)[:,+]\S"
+)
 # sentence-transformers opens a text if it is a URL with such an ending.
 MEDIA_SUFFIX = re.compile(
     r"\.(jpe?g|png|gif|bmp|tiff|webp|mp[34]|avi|mov|wmv|flv|mkv|wav|ogg|flac|aac)$", re.IGNORECASE
@@ -233,8 +246,6 @@ def local_copies(value: Any, takes_text: bool = False, needs_suffix: bool = Fals
             return {key: replace(item, key in text_keys) for key, item in part.items()}
         if isinstance(part, list):
             return [replace(item, is_text) for item in part]
-        if getattr(getattr(part, "dtype", None), "kind", None) in ("U", "O"):
-            return replace(part.tolist(), is_text)
         if is_text or not isinstance(part, str) or not URL_START.match(part):
             return part
         return part if needs_suffix and not media_suffix(part) else fetch(part)

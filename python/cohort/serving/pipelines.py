@@ -350,6 +350,9 @@ def limit(inputs: Any, parameters: dict[str, Any], model: Any) -> None:
 def predict(data: Any, model: Any) -> Any:
     readers = ("image_processor", "video_processor", "feature_extractor", "processor")
     opens_files = any(getattr(model, name, None) is not None for name in readers)
+    if opens_files and getattr(getattr(data, "dtype", None), "kind", None) in ("U", "O"):
+        # The strings in an array can be paths or URLs, too.
+        data = data.tolist()
     guard(data, opens_files)
     if not opens_files:
         return call(data, model)

@@ -54,14 +54,14 @@ pub(super) struct Recipe<'a> {
     /// A thorough check, for an entry that an earlier release has not flushed to the disk.
     pub(super) inspect: &'a dyn Fn(&Path) -> Integrity,
     /// Whether to measure the entry before its use, and replace it if it has lost data.
-    pub(super) is_fresh: bool,
+    pub(super) verifies_size: bool,
     pub(super) make: &'a dyn Fn(&Path) -> Result<(), ExecError>,
 }
 
 impl<'a> Recipe<'a> {
     /// A recipe without checks of its own.
     pub(super) fn new(make: &'a dyn Fn(&Path) -> Result<(), ExecError>) -> Self {
-        Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, is_fresh: false, make }
+        Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, verifies_size: false, make }
     }
 }
 
@@ -109,6 +109,7 @@ impl HostCache {
                 continue;
             }
 
+            entry.restore_backup().map_err(file_error(&entry.folder))?;
             match entry.state(recipe) {
                 EntryState::Sealed => {}
                 EntryState::Unflushed => self.adopt(&entry, recipe)?,
@@ -149,7 +150,7 @@ impl HostCache {
 
             let Some(factor) = factors.next().filter(|_| is_full) else { return Err(error) };
             let space = DiskSpace::of(&self.0);
-            if !self.free(space.free.max(space.reserve()).saturating_mul(factor)) {
+            if !self.evict_until_free(space.free.max(space.reserve()).saturating_mul(factor)) {
                 return Err(error);
             }
             eprintln!(
@@ -159,12 +160,14 @@ impl HostCache {
     }
 
     fn make_room(&self) {
-        self.free(DiskSpace::of(&self.0).reserve());
+        if let Some(root) = CacheRoot::containing(&self.0) {
+            root.restore_reserve(&self.0);
+        }
     }
 
     /// Evicts entries until `bytes` are free. Returns whether it has evicted any.
-    fn free(&self, bytes: u64) -> bool {
-        CacheRoot::containing(&self.0).is_some_and(|root| root.free(&self.0, bytes))
+    fn evict_until_free(&self, bytes: u64) -> bool {
+        CacheRoot::containing(&self.0).is_some_and(|root| root.evict_until_free(&self.0, bytes))
     }
 
     /// The caller holds the entry's exclusive lock.
@@ -216,5 +219,7 @@ impl HostCache {
 /// before they exit, so the C library's wording is the only evidence.
 fn reports_full_disk(error: &impl ToString) -> bool {
     let text = error.to_string().to_lowercase();
-    text.contains("no space left on device") || text.contains("quota exceeded")
+    ["no space left on device", "disk quota exceeded", "(os error 122)"]
+        .iter()
+        .any(|it| text.contains(it))
 }

@@ -152,7 +152,7 @@ impl Image {
         };
         let mut recipe = Recipe::new(&unpack);
         recipe.is_usable = &has_description;
-        recipe.is_fresh = self.is_fresh;
+        recipe.verifies_size = self.is_fresh;
         self.cache.hold(id, &recipe)
     }
 

@@ -100,7 +100,7 @@ impl PythonEnvironment {
             // An upgrade of the system may have taken the interpreter away.
             is_usable: &|folder| folder.join("bin/python").exists(),
             inspect: &integrity::inspect_and_recompile,
-            is_fresh: self.is_fresh,
+            verifies_size: self.is_fresh,
             make: &|folder| integrity::install_intact(&self.cache, folder, &install),
         };
         self.cache.hold(name, &recipe)

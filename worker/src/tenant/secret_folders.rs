@@ -17,6 +17,9 @@ use crate::paths::descriptor;
 
 /// A folder with more entries is no mere folder of settings.
 const ENTRIES_MAX: usize = 64;
+/// Tasks must see how these change.
+const SYSTEM_FOLDERS: [&str; 9] =
+    ["/", "/dev", "/etc", "/home", "/mnt", "/opt", "/run", "/usr", "/var"];
 
 /// Covers the folders of `secrets` with `cover`. `shown`: the paths that the task must see as the host does.
 pub(super) fn hide(
@@ -74,20 +77,20 @@ pub(super) fn hide(
 /// Whether tasks can list a folder, but need not see its later changes. That excludes `/etc`, `/tmp` and their project's folders.
 fn is_settings_folder(folder: &Path, shown: &[&Path]) -> bool {
     let mode = |path: &Path| path.metadata().map_or(0, |metadata| metadata.mode());
-    let is_nested = folder.components().count() > 2;
+    let is_system = SYSTEM_FOLDERS.iter().any(|system| folder == Path::new(system));
     let is_public = mode(folder) & 0o007 == 0o005;
     let is_shown = shown.iter().any(|path| path.starts_with(folder) || folder.starts_with(path));
 
-    is_nested
+    !is_system
+        && !folder.starts_with("/proc")
         && is_public
         && !is_shown
         && fs::read_dir(folder).is_ok_and(|mut entries| entries.nth(ENTRIES_MAX).is_none())
 }
 
 fn public_certificate(path: &Path) -> Option<String> {
-    let is_public = path.metadata().ok()?.mode() & 0o004 != 0;
     let has_suffix = path.extension().is_some_and(|suffix| suffix == "pem" || suffix == "crt");
-    let text = fs::read_to_string(path).ok().filter(|_| is_public && has_suffix)?;
+    let text = fs::read_to_string(path).ok().filter(|_| has_suffix)?;
     (text.contains("BEGIN CERTIFICATE") && !text.contains("PRIVATE KEY")).then_some(text)
 }
 

@@ -62,17 +62,17 @@ fn relieve_full_disks(host: &CacheRoot, worker_folder: &Path) {
     let mut has_evicted = false;
     for cache in KINDS.map(|kind| host.0.join(kind)) {
         let space = DiskSpace::of(&cache);
-        has_evicted |= space.is_critical() && host.free(&cache, space.reserve());
+        has_evicted |= space.is_critical() && host.evict_until_free(&cache, space.reserve());
     }
 
     let space = DiskSpace::of(worker_folder);
     if space.is_critical() || space.free < WORKER_FREE_BYTES_MIN {
         let wanted = space.reserve().max(WORKER_FREE_BYTES_MIN);
-        has_evicted |= host.free(worker_folder, wanted);
+        has_evicted |= host.evict_until_free(worker_folder, wanted);
         for project in project_folders(worker_folder) {
             has_evicted |= free_in_home(&project.join("home"), wanted).unwrap_or(false);
             // The project's models belong to the worker.
-            has_evicted |= CacheRoot(project).free(worker_folder, wanted);
+            has_evicted |= CacheRoot(project).evict_until_free(worker_folder, wanted);
         }
     }
 
@@ -99,7 +99,7 @@ fn free_in_home(home: &Path, bytes: u64) -> io::Result<bool> {
         let is_user = setfsuid(owner.uid().into()).as_raw() == owner.uid();
 
         let home = descriptor(&opened);
-        is_user && CacheRoot(home.join(".cache/cohort")).free(&home, bytes)
+        is_user && CacheRoot(home.join(".cache/cohort")).evict_until_free(&home, bytes)
     })?;
     Ok(evicting.join().unwrap_or(false))
 }

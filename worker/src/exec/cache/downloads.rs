@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::SystemTime;
 
 use nix::unistd::syncfs;
@@ -37,11 +38,18 @@ impl DownloadCache {
         let marker = self.marker(boot_id.trim());
         let lock = create_lock_file(&self.lock_path())?;
 
+        let announce = Once::new();
         lock.lock_shared()?;
         while self.has_other_marker(&marker)? {
             lock.unlock()?;
             // With a shared home, the marker can be that of another host which is still installing.
             if lock.try_lock().is_err() {
+                announce.call_once(|| {
+                    eprintln!(
+                        "cluster: waiting for another installation that uses `{}`",
+                        self.0.display()
+                    )
+                });
                 std::thread::sleep(LOCK_INTERVAL);
             } else if self.has_other_marker(&marker)? {
                 self.empty()?;

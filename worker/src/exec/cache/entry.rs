@@ -82,6 +82,15 @@ impl Entry {
         self.lock_path.with_extension("old")
     }
 
+    /// Takes the old copy back if a process was killed while replacing it.
+    pub(super) fn restore_backup(&self) -> io::Result<()> {
+        if self.folder.join(SEAL).exists() || !self.backup().join(SEAL).exists() {
+            return Ok(());
+        }
+        self.delete_files()?;
+        fs::rename(self.backup(), &self.folder)
+    }
+
     pub(super) fn open_lock(&self) -> io::Result<File> {
         create_lock_file(&self.lock_path)
     }
@@ -99,7 +108,8 @@ impl Entry {
             return EntryState::Missing;
         }
         let Some(sealed) = self.sealed_size() else { return EntryState::Unflushed };
-        if recipe.is_fresh && FolderSize::of(&self.folder).content_bytes < sealed.content_bytes {
+        if recipe.verifies_size && FolderSize::of(&self.folder).content_bytes < sealed.content_bytes
+        {
             return EntryState::Shrunk;
         }
         EntryState::Sealed

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use api::units::ByteSize;
 use nix::sys::statvfs::statvfs;
@@ -20,6 +20,8 @@ pub(super) const KINDS: [&str; 6] = [ENVIRONMENTS, ADDED, "modules", "images", "
 /// Entries of one kind that stay, besides those in use. Thousands of tiny ones would slow down every installation.
 const ENTRIES_MAX: usize = 32;
 const RESERVE_BYTES_MAX: u64 = 5 << 30;
+/// An entry that was used within this time is not evicted only to keep the reserve.
+const RECENT_USE: Duration = Duration::from_secs(600);
 
 /// The space on a file system, in bytes. All zero if it does not tell.
 #[derive(Default)]
@@ -121,7 +123,25 @@ impl CacheRoot {
     }
 
     /// Evicts entries on the disk of `path` until `bytes` are free there. Returns whether it has evicted any.
-    pub(super) fn free(&self, path: &Path, bytes: u64) -> bool {
+    pub(super) fn evict_until_free(&self, path: &Path, bytes: u64) -> bool {
+        self.evict_matching(path, bytes, |_| true)
+    }
+
+    /// Frees the reserve of the disk of `path`. Recent entries stay, or two jobs would keep evicting each other's.
+    pub(super) fn restore_reserve(&self, path: &Path) {
+        let is_old = |time: SystemTime| time.elapsed().is_ok_and(|age| age > RECENT_USE);
+        let space = DiskSpace::of(path);
+        self.evict_matching(path, space.reserve(), |candidate| {
+            space.is_critical() || candidate.last_use().is_none_or(is_old)
+        });
+    }
+
+    fn evict_matching(
+        &self,
+        path: &Path,
+        bytes: u64,
+        may_evict: impl Fn(&Candidate) -> bool,
+    ) -> bool {
         let is_short = || DiskSpace::of(path).free < bytes;
         if !is_short() {
             return false;
@@ -129,7 +149,10 @@ impl CacheRoot {
 
         let mut has_evicted = false;
         for candidate in self.eviction_order() {
-            if device_of(candidate.folder()) == device_of(path) && is_short() {
+            if device_of(candidate.folder()) == device_of(path)
+                && may_evict(&candidate)
+                && is_short()
+            {
                 has_evicted |= candidate.evict();
             }
         }
@@ -164,12 +187,13 @@ impl CacheRoot {
         // A shared file counts for the last entry to go, because only that eviction frees it.
         let mut counted = HashSet::new();
         let mut kept_bytes = 0;
-        let mut is_over_limit = |candidate: &&Candidate| {
-            kept_bytes += FolderSize::without(candidate.folder(), &mut counted).disk_bytes;
-            kept_bytes > limit
-        };
-        for candidate in candidates.iter().rev().skip_while(|it| !is_over_limit(it)) {
-            candidate.evict();
+        for candidate in candidates.iter().rev() {
+            if kept_bytes <= limit {
+                kept_bytes += FolderSize::without(candidate.folder(), &mut counted).disk_bytes;
+            }
+            if kept_bytes > limit {
+                candidate.evict();
+            }
         }
     }
 

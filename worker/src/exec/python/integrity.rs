@@ -32,7 +32,13 @@ pub(super) fn install_intact(
 
     eprintln!("cluster: this host's package cache is damaged: downloading the packages again");
     delete_changes(folder).map_err(file_error(folder))?;
-    install(folder)
+    install(folder)?;
+    if inspect(folder) == Integrity::Damaged {
+        eprintln!(
+            "cluster: warning: installed files are shorter than their packages record; if uv is offline, fill its cache again"
+        );
+    }
+    Ok(())
 }
 
 /// Checks an environment. No record describes its bytecode, so an intact one is compiled again.
@@ -88,7 +94,7 @@ fn inspect_file(path: &Path, recorded_sizes: &[u64]) -> Integrity {
     let is_code = path.extension().is_some_and(|suffix| suffix == "py" || suffix == "so");
     if is_cut_off || (is_code && length > 0 && is_blank(path)) {
         Integrity::Damaged
-    } else if recorded_sizes.contains(&length) {
+    } else if recorded_sizes.contains(&length) || !length.is_multiple_of(BLOCK_BYTES) {
         Integrity::Intact
     } else {
         // Some wheels have a wrong or incomplete record.
@@ -135,7 +141,7 @@ mod tests {
         for (record, content, expected) in [
             ("a.py,sha256=x,4\r\na-1.dist-info/RECORD,,\r\n", "pass", Integrity::Intact),
             ("a.py,sha256=x,4\na.py,sha256=y,0\n", "", Integrity::Intact),
-            ("a.py,sha256=x,9\n", "pass", Integrity::Unknown),
+            ("a.py,sha256=x,9\n", "pass", Integrity::Intact),
             ("a.py,,\n", "", Integrity::Unknown),
             ("a.py,sha256=x,4\n", "", Integrity::Damaged),
             ("a.py,sha256=x,4\n", "\0\0\0\0", Integrity::Damaged),
