@@ -115,7 +115,7 @@ start_hosts
 
 heading "Serve the model"
 "$cluster" deploy gpt
-"$cluster" predict gpt --text "MENENIUS:"
+"$cluster" predict gpt --text "MENENIUS:" --max-tokens 23
 
 heading "Compare with a run on 1 rank, without failures"
 "$cluster" submit "$example/job.toml" --follow --set name=undisturbed --set "stop.max_steps=$last_step" \

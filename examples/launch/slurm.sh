@@ -113,7 +113,7 @@ if [ "$is_warned" ] || kill -0 "$client" 2>/dev/null; then
     # The time is nearly over, or Slurm has asked the workers to leave, or something has failed.
     if [ "$is_warned" ] || [ "$code" = 0 ]; then continues=1; fi
     # After five minutes, all workers have long connected.
-    if [[ $1 == *.toml && $is_warned && $SECONDS -gt 300 ]] && cluster queue --json | grep -q '"cause":"capacity"'; then
+    if [[ $1 == *.toml && $is_warned && $SECONDS -gt 300 && $(cluster queue --json) == *'"cause":"capacity"'* ]]; then
         echo "error: the job does not fit this allocation, so it is not queued again; check resources.ranks" >&2
         continues=''
     fi

@@ -124,6 +124,7 @@ fn gpt_survives_every_loss(device: Device) {
     site.proxy.wait_for_stalled_upload();
     let before_loss = status(&first.config, "gpt");
     assert!(before_loss["gang"].to_string().contains("host5"), "{before_loss}");
+    assert_eq!(before_loss["goodput"]["steps_redone"], 0, "{before_loss}");
 
     first.destroy();
     fs::remove_file(job).expect("deleted");
