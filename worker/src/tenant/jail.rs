@@ -177,6 +177,11 @@ impl Jail {
         Self { writable: vec![self.built_in()], temporary, ..self.clone() }
     }
 
+    /// The same user for reading the files of a task that is gone, along with the project's shared memory.
+    pub(crate) fn without_temporary(self) -> Self {
+        Self { temporary: None, ..self }
+    }
+
     /// The home of these processes.
     pub(super) fn built_in(&self) -> PathBuf {
         self.own.join("built-in")
