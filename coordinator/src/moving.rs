@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::leader::attempts::{AttemptError, in_time};
+use crate::leader::shared_store::mount::is_unmounted;
 use crate::leader::shared_store::ownership::is_shared;
 
 /// Longest request for the mark.
@@ -32,7 +33,10 @@ pub(crate) async fn follow(
         )
     };
     let Some(moved) = Move::between(&base.uri, uri) else {
-        tokio::spawn(over.clone().run_until_cancelled_owned(mark(store.clone(), base.mark_key())));
+        let ownership = Ownership::of(records).filter(|own| own.store_uri == uri);
+        let marking =
+            mark(store.clone(), base.mark_key(), ownership.and_then(|own| own.mount_point));
+        tokio::spawn(over.clone().run_until_cancelled_owned(marking));
         return Ok(closing());
     };
     let Move { from, to } = &moved;
@@ -65,7 +69,17 @@ pub(crate) async fn follow(
 
 /// Writes the mark, if the store lacks it. No term waits for it, because a leader needs no store to decide. Its content is new
 /// each time, so backups can tell that the store has been empty.
-async fn mark(store: Store, key: String) {
+async fn mark(store: Store, key: String, mount_point: Option<String>) {
+    // With a mark in the empty mount point, the workers on this host would write their results there.
+    if let Some(point) = mount_point.filter(|point| is_unmounted(&store, point))
+        && store.size(&key).await.is_err()
+    {
+        warn!(
+            "workers wait for the store, because `{point}` is not mounted: mount it, or create the file `{key}` in the \
+             store's folder to go on without its content"
+        );
+        return;
+    }
     loop {
         let write = async {
             store.check_key().await?;

@@ -290,3 +290,26 @@ fn only_an_administrator_adopts_a_run() {
     says(&ask_line(&ada, "resume count --attach").expect_code(1), "start 2");
     says(&does(&ann, "resume count --attach"), "start 3");
 }
+
+#[test]
+fn a_leader_does_not_mark_an_empty_mount_point() {
+    const SCRIPT: &str = r#"set -e; mkdir disk store; mount --bind disk store
+"$0" --config store.toml --dir cluster run --local -- true
+umount store
+"$0" --config store.toml --dir cluster run --local -- sh -c 'echo weights > $CLUSTER_MODEL_DIR/w' 2> log &
+until grep -q 'is not mounted: mount it' log; do kill -0 $!; sleep 0.1; done
+test ! -e store/clusters; mount --bind disk store; wait $!
+grep -rqx weights disk/jobs"#;
+    let unshare = || {
+        let mut command = std::process::Command::new("unshare");
+        command.args(["--map-root-user", "--mount"]);
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        return eprintln!("SKIPPED: this user cannot create a mount namespace");
+    }
+    let folder = &*scratch();
+    fs::write(folder.join("store.toml"), store_config(folder)).expect("written");
+    let program = crate::common::program_under_test();
+    run(unshare().args(["sh", "-c", SCRIPT]).arg(program).current_dir(folder)).expect_code(0);
+}

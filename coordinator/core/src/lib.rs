@@ -33,6 +33,7 @@ pub mod moved;
 mod names;
 pub mod ownership;
 pub mod records;
+mod redundancy;
 pub mod restored;
 pub mod retention;
 pub mod rights;

@@ -30,6 +30,8 @@ pub struct Ownership {
     pub is_first: bool,
     /// Whether the store has objects of an earlier release, whose owner is not known.
     pub has_unowned_objects: bool,
+    /// Where the file system of the store was mounted, if the store is a folder.
+    pub mount_point: Option<String>,
 }
 
 impl Ownership {

@@ -41,6 +41,9 @@ const COMMAND_SETTINGS: [&str; 6] = [
     "/sagemaker",
 ];
 
+/// Variables that only affect the speed, and may differ on other hosts.
+const SPEED_VARIABLES: [&str; 2] = [COLD_VARIABLE, "OMP_NUM_THREADS"];
+
 /// Whether the store describes this workload. Apps, transforms and the cluster's own programs cannot run without their parent.
 pub fn is_described(spec: &Spec) -> bool {
     match spec {
@@ -218,7 +221,7 @@ pub fn changed_settings(before: &Spec, now: &Spec) -> Vec<String> {
         let mut spec = spec.clone();
         remove_secrets(&mut spec);
         if let Spec::Command(command) = &mut spec {
-            command.environment.remove(COLD_VARIABLE);
+            command.environment.retain(|name, _| !SPEED_VARIABLES.contains(&name.as_str()));
         }
         json!(spec)
     };

@@ -3,6 +3,7 @@
 pub(crate) mod adoption;
 pub(crate) mod descriptions;
 pub(crate) mod heartbeat;
+pub(crate) mod mount;
 pub(crate) mod ownership;
 pub(crate) mod progress;
 pub(crate) mod search;

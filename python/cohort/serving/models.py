@@ -43,7 +43,7 @@ def find(folder: Path, files: list[Path]) -> list[Path]:
 
 def only(files: list[Path]) -> Path:
     if len(files) != 1:
-        advice = "write an inference.py with model_fn, or leave one file"
+        advice = "write an inference.py with model_fn into the model's folder, or leave one file"
         raise Unusable(f"found these model files: {listed(files)}; {advice}")
     return files[0]
 

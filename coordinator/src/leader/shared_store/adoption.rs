@@ -110,7 +110,7 @@ impl Adoption {
         let is_alive = Heartbeat::is_beating(&self.store, &original.cluster).await;
         if is_alive.map_err(|error| self.refuse(error))? {
             return Err(self.refuse(format!(
-                "another cluster ({}) is still training it: stop it there first, or use another name",
+                "another cluster ({}) is still training it: stop it there first",
                 tag_of_mark(&original.cluster)
             )));
         }
@@ -216,6 +216,10 @@ async fn copy_state(
         return Err(error);
     }
 
+    if run.checkpoints.is_empty() && files.folder(store::SAVED_CHECKPOINTS).files().next().is_none()
+    {
+        warnings.push("the store has no checkpoint of this run".to_owned());
+    }
     if !files.entries.is_empty() {
         run.generation = run.generation.max(Generation(1));
         files.copy_saved(store, id, run.generation, &count_bytes).await?;

@@ -10,6 +10,7 @@ use coordinator_core::ownership::Ownership;
 use store::{Store, StoreError, ownership};
 use tracing::warn;
 
+use super::mount::mount_point;
 use crate::leader::attempts::in_time;
 
 /// Longest wait for the store when a cluster first uses it.
@@ -72,6 +73,7 @@ async fn read_from_store(
         store_uri: uri.to_owned(),
         is_first,
         has_unowned_objects,
+        mount_point: mount_point(store),
     })
 }
 

@@ -335,8 +335,11 @@ async fn resume_unless_done(
 /// Resumes a job or a command. Only the values of a job can change.
 async fn resume_changed(client: &ClusterClient, name: &str, overrides: &[String]) -> Result<()> {
     crate::retired::warn_about_settings(None, overrides);
-    client.resume(name, changed(client, name, overrides).await?).await?;
-    Ok(())
+    match client.resume(name, changed(client, name, overrides).await?).await {
+        Err(error @ client::ClientError::NotFound(_)) => Err(CliError::from(error)
+            .with_hint("`cluster store runs` lists the runs of other clusters")),
+        resumed => Ok(resumed.map(drop)?),
+    }
 }
 
 /// A job with other values, if there are any.

@@ -44,7 +44,7 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
                 has_announced_watch = true;
                 let seconds = WATCH_TIME.as_secs();
                 eprintln!(
-                    "waiting {seconds} s for a heartbeat of cluster {owner}, which has trained `{name}`"
+                    "checking that cluster {owner} has stopped training `{name}`: watching its heartbeat for {seconds} s"
                 );
             }
             AdoptProgress::Reading | AdoptProgress::Watching => {}
@@ -62,7 +62,7 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
                 let start = match (step, &run.spec) {
                     (Some(step), _) => format!("it continues at step {}", step.0),
                     (None, Spec::Job(_)) => "it has no checkpoint, and starts at step 0".to_owned(),
-                    (None, _) => "it continues with the files that it has saved".to_owned(),
+                    (None, _) => "it starts again with any files that it has saved".to_owned(),
                 };
                 eprintln!("adopted `{name}` from cluster {owner} as `{id}`: {start}");
 

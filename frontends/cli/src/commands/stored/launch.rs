@@ -214,7 +214,16 @@ impl Launcher<'_> {
             now.name(),
             output::cell(&changes.join("; "))
         );
-        Err(CliError::new(ExitClass::Conflict, text))
+        let error = CliError::new(ExitClass::Conflict, text);
+        Err(match (before, now) {
+            (Spec::Job(before), Spec::Job(now)) if before.stop != now.stop => {
+                error.with_hint(format!(
+                    "`cluster resume {} --set stop.max_steps=N` trains it to another end",
+                    now.name
+                ))
+            }
+            _ => error,
+        })
     }
 
     async fn print_earlier_result(
