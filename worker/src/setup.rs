@@ -68,7 +68,7 @@ pub(crate) struct Setup {
     pub(crate) pid: Option<u32>,
     pub(crate) failure: Option<SetupFailure>,
     /// The task starts despite a [`reason_to_decline`], so its success is no evidence against other hosts.
-    pub(crate) is_forced: bool,
+    pub(crate) is_degraded: bool,
 }
 
 impl Setup {
@@ -78,11 +78,11 @@ impl Setup {
             Assignment::Command(command) if command.spec.transform.is_none() => Process::Command,
             Assignment::Command(_) | Assignment::Serve(_) => Process::Replica,
         };
-        Self { process, pid: None, failure: None, is_forced: false }
+        Self { process, pid: None, failure: None, is_degraded: false }
     }
 
     /// Whether a report shows that the setup has succeeded. A command shows that with its marker.
-    pub(crate) fn ends_with(&self, report: &RankReport) -> bool {
+    pub(crate) fn is_completed_by(&self, report: &RankReport) -> bool {
         self.process != Process::Command
             && matches!(
                 report,
@@ -93,6 +93,7 @@ impl Setup {
     /// Whether this end of the task is a failure of its setup.
     pub(crate) fn classify(&self, cause: &ExitCause) -> Option<SetupFailure> {
         let is_own_error = match (cause, self.process) {
+            (ExitCause::Code { damaged: Some(_), .. }, _) => return None,
             // No code of the user runs in a built-in rank.
             (ExitCause::Code { .. }, Process::Rank) => true,
             // A replica exits with these if it lacks its files, port or GPU. It never passes on its program's exit code.
@@ -101,6 +102,8 @@ impl Setup {
                     .iter()
                     .any(|class| i32::from(class.code()) == *code)
             }
+            // Without a process, this is a failed upload of the results of a program that had already finished.
+            (ExitCause::Code { retryable: true, .. }, Process::Command) => return self.failure,
             (ExitCause::Code { .. } | ExitCause::NotStarted { .. }, _) => false,
             _ => return None,
         };

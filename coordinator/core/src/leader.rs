@@ -366,8 +366,11 @@ impl Leader {
             self.due.extend(self.index.placed().map(|workload| workload.id.clone()));
             self.starting.clone_from(&self.due);
             debug_assert_eq!(self.usage, usage::Usage::new(self.index.placed()));
+            let has_cordons = self.has_cordons();
             let to_review = self.index.queue().filter(|workload| {
-                workload.overdue(now).is_some() || !workload.status.setup.failed.is_empty()
+                has_cordons
+                    || workload.overdue(now).is_some()
+                    || !workload.status.setup.failed.is_empty()
             });
             self.due.extend(to_review.map(|workload| workload.id.clone()));
             (self.is_settled, self.queue_state.is_unfinished) = (false, true);

@@ -208,19 +208,15 @@ impl Capture {
         self.recorder.saw_output();
         let mut lines = Vec::new();
         let mut line = |mut text: String| {
-            match Marker::split(&text) {
-                Some((Marker::Failed, _)) => {
-                    self.prepared_at = None;
-                    return self.ledger.setup_failed(&self.task);
+            if let Some((marker, unfinished_line)) = Marker::split(&text) {
+                self.prepared_at = (marker == Marker::Prepared).then_some(now);
+                if marker == Marker::Failed {
+                    self.ledger.setup_failed(&self.task);
                 }
-                Some((Marker::Prepared, unfinished_line)) => {
-                    self.prepared_at = Some(now);
-                    if unfinished_line.is_empty() {
-                        return;
-                    }
-                    text = unfinished_line.to_owned();
+                if unfinished_line.is_empty() {
+                    return;
                 }
-                None => {}
+                text = unfinished_line.to_owned();
             }
             if let Some(patterns) = &mut self.patterns {
                 patterns.read(&self.recorder, &text);

@@ -252,7 +252,7 @@ impl Agent {
                 false
             }
             reason => {
-                setup.is_forced = reason.is_some();
+                setup.is_degraded = reason.is_some();
                 self.shared.ledger.begin_setup(&start.task, setup);
                 true
             }

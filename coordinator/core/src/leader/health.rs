@@ -315,8 +315,8 @@ impl Leader {
         }
     }
 
-    /// Why the slots of an attached worker are not used: its host is being checked, or is unhealthy. The text
-    /// about the latter follows the worker's name.
+    /// Why the slots of an attached worker are not used: its host is being checked, or is unhealthy. An unhealthy
+    /// one comes with a phrase such as "failed its health check: …".
     pub(super) fn kept_back(&self) -> Option<(&Name, Option<String>)> {
         let is_here = |worker: &Worker| worker.session.is_some() && !worker.is_leaving;
         let unfit =

@@ -378,6 +378,20 @@ impl Leader {
         true
     }
 
+    /// Whether the ranks that stay can continue without a checkpoint.
+    fn keeps_whole_state(&self, job: Job<'_>, staying: &[Placement]) -> bool {
+        let Some(spec) = job.spec else { return true };
+        let mut hosts = Vec::new();
+        let mut leaving = Vec::new();
+        for (index, place) in job.gang().iter().enumerate() {
+            hosts.push(self.workers.get(&place.worker).map_or("", |worker| worker.host.as_str()));
+            if staying.iter().all(|other| other.rank != place.rank) {
+                leaving.push(index);
+            }
+        }
+        crate::redundancy::state_survives(&spec.parallel, &hosts, &leaving)
+    }
+
     /// Changes the size of a running gang that is complete: it gives up ranks of workers that leave, and grows
     /// into free slots. True when something was decided.
     pub(super) fn reshape_job(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
@@ -401,6 +415,14 @@ impl Leader {
         if let Some(how) = how.as_ref().filter(|_| holders == 0) {
             // New ranks could not get the state from anyone.
             let why = format!("{how}, and no other rank holds the state");
+            self.order_stop(draft, &job, &why);
+            return false;
+        }
+        // Ranks that are pausing take no further order to save.
+        if let Some(how) = how.as_ref().filter(|_| gang.pausing.is_none())
+            && !self.keeps_whole_state(job, &members)
+        {
+            let why = format!("{how}, and the other ranks may lack a part of the state");
             self.order_stop(draft, &job, &why);
             return false;
         }

@@ -194,7 +194,7 @@ impl Leader {
         ended: &[End],
     ) {
         let now = self.now;
-        let relocation = self.relocation(endpoint);
+        let relocation = self.decide_relocation(endpoint);
         let has_failed_setup = self.has_failed_setup(endpoint);
         let Some(gang) = self.gangs.get_mut(&endpoint.id) else { return };
         let moves = |end: &End| relocation.is_some() && gang.failed_setups.contains_key(&end.rank);
@@ -306,7 +306,7 @@ impl Leader {
                     None => {}
                 }
             }
-            // The surplus may consist of dead replicas.
+            // Unconfirmed replicas may be dead, so they cannot take over from a live one.
             Next::Retire(rank) if is_needed_until_confirmed(endpoint, spec, rank) => {}
             Next::Retire(rank) => self.retire_replica(draft, endpoint, rank),
             Next::Nothing | Next::Start => {}

@@ -104,7 +104,7 @@ fn error_message(cause: &ExitCause) -> String {
     }
 }
 
-fn was_tried(attempts: &SetupAttempts) -> bool {
+fn has_real_failure(attempts: &SetupAttempts) -> bool {
     attempts.failed.values().any(|failed| failed.kind == SetupFailure::Failed)
 }
 
@@ -136,7 +136,7 @@ impl Leader {
         let others = self.workers.iter().filter(|(name, _)| *name != worker);
         let works_elsewhere = others
             .flat_map(|(_, other)| other.tasks.values())
-            .any(|other| other.set_up == Some(key));
+            .any(|other| other.completed_setup == Some(key));
         let failure = HostFailure {
             workload: workload.id.clone(),
             key,
@@ -146,33 +146,49 @@ impl Leader {
 
         let Some(host) = self.workers.get_mut(worker) else { return };
         host.health.cordon.failed(failure);
-        if let Some(reason) = host.health.cordon.impose_if_due(self.now) {
-            draft.because(format!("worker `{worker}` is {reason}"));
-        }
+        self.impose_cordons(draft);
     }
 
     /// A task is set up. That clears its host, and counts against those on which the same setup has failed.
     pub(super) fn setup_succeeded(&mut self, draft: &mut Draft, worker: &Name, task: &TaskId) {
         let Some(workload) = self.index.get(&task.workload) else { return };
         let state = self.workers.get_mut(worker).and_then(|host| host.tasks.get_mut(task));
-        let Some(state) = state.filter(|state| state.set_up.is_none()) else { return };
-        let key = *state.set_up.insert(workload.setup_key());
+        let Some(state) = state.filter(|state| state.completed_setup.is_none()) else { return };
+        let key = *state.completed_setup.insert(workload.setup_key());
 
         for (name, host) in &mut self.workers {
             let cordon = &mut host.health.cordon;
             if name == worker {
                 cordon.succeeded();
-                continue;
+            } else {
+                cordon.succeeded_elsewhere(key);
             }
-            cordon.succeeded_elsewhere(key);
-            if let Some(reason) = cordon.impose_if_due(self.now) {
+        }
+        self.impose_cordons(draft);
+    }
+
+    /// Cordons the hosts that keep failing, but at most half of all: data that only one host has must not stop the cluster.
+    fn impose_cordons(&mut self, draft: &mut Draft) {
+        let present = || self.workers.values().filter(|worker| !worker.is_lost);
+        let limit = present().count().div_ceil(2);
+        let mut cordoned =
+            present().filter(|worker| worker.health.cordon.reason().is_some()).count();
+        for (name, worker) in &mut self.workers {
+            if cordoned < limit
+                && let Some(reason) = worker.health.cordon.impose_if_due(self.now)
+            {
                 draft.because(format!("worker `{name}` is {reason}"));
+                cordoned += 1;
             }
         }
     }
 
+    pub(super) fn has_cordons(&self) -> bool {
+        self.workers.values().any(|worker| worker.health.cordon.reason().is_some())
+    }
+
     /// Decides whether the failure of a generation only moves the workload. `None`: no setup has failed, or no worker is left.
-    pub(super) fn relocation(&mut self, workload: &Workload) -> Option<Relocation> {
+    pub(super) fn decide_relocation(&mut self, workload: &Workload) -> Option<Relocation> {
         let gang = self.gangs.get(&workload.id)?;
         let mut attempts = workload.status.setup.clone();
         let mut first = None;
@@ -239,17 +255,17 @@ impl Leader {
         if has_workers_left && attempts.failed.len() < WORKERS_TRIED_MAX {
             return Some(attempts);
         }
-        (!was_tried(&attempts))
+        (!has_real_failure(&attempts))
             .then(|| SetupAttempts { is_forced: true, ..SetupAttempts::default() })
     }
 
-    /// Whether the workload could do without this worker, or has already failed on a better one.
+    /// Whether the workload could do without this worker, or has failed on a worker that did not decline it.
     pub(super) fn may_decline(&self, workload: &Workload, worker: &Name) -> bool {
         let attempts = &workload.status.setup;
         let mut excluded = attempts.excluded_workers();
         excluded.insert(worker.clone());
         !attempts.is_forced
-            && (was_tried(attempts)
+            && (has_real_failure(attempts)
                 || self.fits_without(workload, excluded, is_available_or_cordoned))
     }
 
@@ -281,9 +297,20 @@ impl Leader {
         })
     }
 
-    /// Lifts exclusions that are outdated, or that would keep the workload waiting for ever.
+    /// Lifts exclusions and cordons that are outdated, or that would keep the workload waiting for ever.
     pub(super) fn review_exclusions(&mut self, draft: &mut Draft, workload: &Workload) {
-        if workload.status.setup.failed.is_empty() {
+        let fits = |is_usable: fn(&Worker) -> bool| {
+            self.fits_without(workload, workload.status.setup.excluded_workers(), is_usable)
+        };
+        if workload.needs_place()
+            && self.has_cordons()
+            && !fits(is_available)
+            && fits(is_available_or_cordoned)
+        {
+            self.suspend_cordons(draft, workload);
+        }
+
+        if workload.status.setup == SetupAttempts::default() {
             return;
         }
         let is_listening = |place: &Placement| {
@@ -293,6 +320,7 @@ impl Leader {
             workload.phase() == Phase::Running && workload.gang().iter().all(is_listening);
 
         let mut attempts = workload.status.setup.clone();
+        attempts.is_forced &= !is_steady || workload.needs_place();
         attempts.failed.retain(|worker, failed| {
             let failed_at = Millis(failed.time_ms);
             let probed_at = self.workers.get(worker).and_then(|host| host.health.cordon.probed_at);
@@ -302,9 +330,6 @@ impl Leader {
 
         if workload.needs_place() && !attempts.failed.is_empty() {
             attempts = self.next_attempt(workload, attempts).unwrap_or_default();
-            if !self.fits_without(workload, attempts.excluded_workers(), is_available) {
-                self.suspend_cordons(draft, workload);
-            }
         }
         if attempts != workload.status.setup {
             draft.decided(format!(

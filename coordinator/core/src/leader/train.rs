@@ -360,7 +360,7 @@ impl Leader {
         if job.status.stop_asked {
             return false;
         }
-        let Some(relocation) = self.relocation(&job) else { return false };
+        let Some(relocation) = self.decide_relocation(&job) else { return false };
 
         // Ranks that hold the state keep it, and their next group must already avoid the worker.
         let mut record = job.to_record();

@@ -73,7 +73,7 @@ pub(super) struct Task {
     /// What it may use of its host.
     pub(super) granted: GrantedResources,
     /// What its host has provided, once this leader has seen its setup succeed.
-    pub(super) set_up: Option<SetupKey>,
+    pub(super) completed_setup: Option<SetupKey>,
 }
 
 impl Task {

@@ -14,7 +14,7 @@ impl Inner {
     /// Ends the task's setup if the report shows that it has succeeded.
     pub(super) fn advance_setup(&mut self, task: &TaskId, report: &RankReport) {
         if let Some(known) = self.tasks.get_mut(task) {
-            known.setup.take_if(|setup| setup.ends_with(report));
+            known.setup.take_if(|setup| setup.is_completed_by(report));
         }
     }
 }
@@ -36,7 +36,7 @@ impl Ledger {
     /// Tells the leader that a command's program runs.
     pub(crate) fn setup_succeeded(&self, task: &TaskId) {
         let mut inner = self.lock();
-        let pid = inner.setup(task).filter(|setup| !setup.is_forced).and_then(|setup| setup.pid);
+        let pid = inner.setup(task).filter(|setup| !setup.is_degraded).and_then(|setup| setup.pid);
         if let Some(pid) = pid {
             inner.push_fact(task.clone(), TaskEvent::Started { pid, is_set_up: true });
         }

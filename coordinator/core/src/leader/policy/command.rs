@@ -152,7 +152,7 @@ impl Leader {
         let leaves = leaves.map(|worker| self.how_it_leaves(&worker));
         let leaves = command.status.preempted.clone().or(leaves).or(stopped);
         if let Some(end) = End::of(command, spec, &failures, leaves.is_some()) {
-            let relocation = self.relocation(command);
+            let relocation = self.decide_relocation(command);
             let failed = || end.cause.as_ref().map(|failure| command.describe(failure));
             let what = leaves.or_else(failed).unwrap_or_default();
             let still = presence.present.len() + presence.away.len();
