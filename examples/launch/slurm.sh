@@ -11,6 +11,7 @@
 #        slurm.sh [--store=URI] [--name=NAME] JOB.toml [OPTION OF cluster submit...]
 #
 # A later Slurm job with the same store and name continues the run. The AWS_* variables give access to S3.
+# COHORT_PLAINTEXT_DATA=true turns off the encryption between ranks, which a job file on several GPUs needs.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
@@ -67,6 +68,7 @@ token_file = $(toml "$dir/tls/token")
 members = [{ node = 1, address = "$host:$port" }]
 [worker]
 $resources
+plaintext_data = ${COHORT_PLAINTEXT_DATA:-false}
 stop_timeout = "90s"
 [store]
 uri = $(toml "$store")

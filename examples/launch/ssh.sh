@@ -12,6 +12,7 @@
 # COHORT_IDENTITIES=on gives the hosts without a coordinator their own identity instead of the token, also in later runs.
 # The cluster must run then, with roles on.
 # COHORT_NOTICES=aws, gcp or azure makes the workers watch for the spot notices of that cloud; `off` ends that.
+# COHORT_PLAINTEXT_DATA=true turns off the encryption between ranks, which built-in jobs on several GPUs need.
 # COHORT_HTTP=open opens the HTTP port of a cluster that an earlier release has installed.
 set -euo pipefail
 umask 077
@@ -103,7 +104,15 @@ if [[ ! ${COHORT_NAMES:-} =~ ^[A-Za-z0-9:_.,-]*$ ]]; then
     echo "$0: COHORT_NAMES: expected DNS names or IP addresses, separated by commas" >&2
     exit 2
 fi
-touch "$dir/names" "$dir/notices"
+touch "$dir/names" "$dir/notices" "$dir/plaintext"
+case ${COHORT_PLAINTEXT_DATA:-} in
+'') ;;
+true | false) echo "plaintext_data = $COHORT_PLAINTEXT_DATA" >"$dir/plaintext" ;;
+*)
+    echo "$0: COHORT_PLAINTEXT_DATA=$COHORT_PLAINTEXT_DATA: expected true or false" >&2
+    exit 2
+    ;;
+esac
 case ${COHORT_NOTICES:-} in
 '') ;;
 off) : >"$dir/notices" ;;
@@ -138,7 +147,7 @@ node = $2
 members = [$members]
 [worker]
 name = "$3"
-$(if [ "$3" ]; then cat "$dir/notices"; fi)
+$(if [ "$3" ]; then cat "$dir/notices" "$dir/plaintext"; fi)
 [store]
 uri = $(toml "$store")
 ${account:+azure.account = $(toml "$account")}

@@ -328,6 +328,11 @@ fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
         assert_eq!(config.worker.notices.sources.len(), sources, "COHORT_NOTICES={value}");
     }
     common::says(&launch(&["gpu1"], &[("COHORT_NOTICES", "ec2")]).expect_code(2), "expected aws");
+    for (value, expected) in [("", false), ("true", true)] {
+        launch(&["gpu1"], &[("COHORT_PLAINTEXT_DATA", value)]).expect_code(0);
+        let config = api::config::ClusterConfig::load(&folder.join("host.toml")).expect("valid");
+        assert_eq!(config.worker.plaintext_data, expected);
+    }
     for (hosts, text) in [(["gpu1", "me@gpu1"], "named twice"), (["a", "b\"c"], "expected HOST")] {
         assert!(launch(&hosts, &[]).expect_code(2).stderr.contains(text));
     }

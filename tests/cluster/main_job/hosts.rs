@@ -96,6 +96,7 @@ impl Cluster {
              [worker]
              slots = 1
              gpus = {gpus}
+             plaintext_data = {uses_nccl}
              shared_memory = false
              notices = {{ sources = ['file'], file = 'spot-notice', interval = '100ms' }}
              [store]
@@ -103,6 +104,7 @@ impl Cluster {
              s3 = {{ endpoint = 'http://{s3_address}', allow_http = true, access_key_id = 'test', secret_access_key = 'test' }}",
             disk = disk.display(),
             members = members.join(", "),
+            uses_nccl = self.layout.device == Device::MockGpu,
             gpus = u32::from(self.layout.device == Device::MockGpu),
         );
 
