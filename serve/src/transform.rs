@@ -31,7 +31,7 @@ use learners::Remarks;
 use serde::Deserialize;
 use serde_json::Value;
 use sniff::Inputs;
-use store::{StoreError, off_runtime};
+use store::{Store, StoreError, off_runtime};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -175,6 +175,10 @@ impl Transform {
         server: impl Future<Output = Result<(), ServeError>>,
         control: &Control,
     ) -> Result<(), ServeError> {
+        let reporter = control.clone();
+        // If the worker is gone, this process ends too.
+        Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
+
         let Self { mut share, saved, files } = self;
         let cuts = preferences.cuts(&share.batch, files.iter().map(|file| file.bytes).sum());
         let plan = saved.agree(Plan { cuts, files }, share.instances).await.map_err(of_store)?;

@@ -233,6 +233,11 @@ impl StoreError {
         matches!(self, Self::Unavailable { .. } | Self::Full { .. })
     }
 
+    /// Whether the store does not answer, is overloaded, or is not mounted.
+    pub fn is_outage(&self) -> bool {
+        matches!(self, Self::Unavailable { .. })
+    }
+
     /// Whether the request certainly changed nothing in the store.
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(self, Self::Unavailable { may_have_happened: true, .. } | Self::Unsafe { .. })
@@ -415,9 +420,12 @@ impl Attempt<'_> {
             K::StorageFull | K::QuotaExceeded => {
                 StoreError::Full { key: self.key.to_owned(), place: self.place.clone() }
             }
-            K::NotADirectory | K::IsADirectory | K::InvalidInput | K::InvalidFilename => {
-                self.refused(error.to_string())
-            }
+            K::NotADirectory
+            | K::IsADirectory
+            | K::InvalidInput
+            | K::InvalidFilename
+            | K::FileTooLarge
+            | K::AlreadyExists => self.refused(error.to_string()),
             _ => self.unavailable(error.to_string(), true),
         }
     }

@@ -4,11 +4,14 @@
 //! have a size limit, and a repeated put-if-absent recognises the caller's own earlier write. Clones
 //! are cheap and share everything. Large futures are boxed, or every crate that awaits them would compile them again.
 
+mod mount;
+mod retries;
+
 use std::fmt;
 use std::ops::Range;
 use std::path::Path as FsPath;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::config::StoreSection;
 use api::spec::buckets::{bucket_and_key, bucket_uri};
@@ -24,6 +27,9 @@ use object_store::{
 };
 use tokio::sync::OnceCell;
 
+use self::mount::MountedFolder;
+use self::retries::{BACKOFF, OUTAGE_REPORTER, OutageReporter};
+pub use self::retries::{retry, with_retries};
 use crate::cloud::Cloud;
 use crate::encryption::keyring::Keyring;
 use crate::encryption::sealed_store::SealedStore;
@@ -41,12 +47,6 @@ const BATCHES_AT_ONCE: usize = 8;
 pub(crate) const LIST_MAX: usize = 1_000_000;
 /// Attempts at a put-if-absent whose outcome is unknown. The library retries within each.
 const CREATE_ATTEMPTS_MAX: u32 = 4;
-/// Attempts at other operations. The library retries within each.
-const ATTEMPTS_MAX: u32 = 3;
-/// Half the pause after the first failed attempt; doubled after each further one.
-const BACKOFF: Duration = Duration::from_millis(100);
-/// Doublings of BACKOFF, so that the longest pause is 3.2 seconds.
-const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 /// The store of checkpoints, models and logs.
 #[derive(Clone)]
@@ -66,6 +66,10 @@ pub struct Store {
     attributes: Attributes,
     /// See [`Store::for_project`].
     pub(crate) project_prefix: String,
+    /// See [`Store::for_cluster`].
+    pub(crate) cluster_tag: String,
+    /// Given for a folder.
+    mount: Option<MountedFolder>,
 }
 
 impl fmt::Debug for Store {
@@ -108,7 +112,11 @@ impl Store {
                 _ => local::open(uri, path)?,
             };
             let place = Arc::new(Place::Folder(folder));
-            return Ok(Self::plain(inner, Path::default(), place, section.patience.0));
+            let mark = section.mark.clone().filter(|_| uri == section.uri);
+            let mount = MountedFolder::new(inner, mark);
+            let store =
+                Self::plain(Arc::new(mount.clone()), Path::default(), place, section.patience.0);
+            return Ok(Self { mount: Some(mount), ..store });
         }
         let Some((bucket, prefix)) = bucket_and_key(uri) else {
             return Err(bad(
@@ -136,13 +144,50 @@ impl Store {
         patience: Duration,
     ) -> Self {
         let (keys, key_checked, attributes, project_prefix) = Default::default();
-        Self { inner, prefix, place, patience, keys, key_checked, attributes, project_prefix }
+        Self {
+            inner,
+            prefix,
+            place,
+            patience,
+            keys,
+            key_checked,
+            attributes,
+            project_prefix,
+            mount: None,
+            cluster_tag: String::new(),
+        }
+    }
+
+    /// From now on, every operation of this process that has any patience waits for as long as its store is unavailable,
+    /// and calls `report` every second. This is for processes that hold the only copy of their results.
+    pub fn wait_out_outages(report: impl Fn() + Send + Sync + 'static) {
+        OUTAGE_REPORTER.get_or_init(|| OutageReporter(Box::new(report)));
+    }
+
+    /// Makes a folder count as unavailable while it lacks the object `mark`, also for all clones.
+    pub fn require_mark(&self, mark: Option<String>) {
+        if let Some(mount) = &self.mount {
+            mount.set_mark(mark);
+        }
+    }
+
+    /// Fails if the store is a folder that lacks its mark. Code that writes to the folder directly calls this before and
+    /// after that. The error names `key`.
+    pub async fn check_mounted(&self, key: &str) -> Result<(), StoreError> {
+        let Some(mount) = &self.mount else { return Ok(()) };
+        mount.check().await.map_err(|error| self.attempt("write", key).failed(error))
     }
 
     /// The same store, whose new source folders and imported models get the [prefix](api::spec::prefix) of a project.
     #[must_use]
     pub fn for_project(self, prefix: &str) -> Self {
         Self { project_prefix: prefix.to_owned(), ..self }
+    }
+
+    /// The same store, whose newly imported models get the tag of a cluster.
+    #[must_use]
+    pub fn for_cluster(self, tag: &str) -> Self {
+        Self { cluster_tag: tag.to_owned(), ..self }
     }
 
     /// The same store, for objects that need not survive a crash: a folder does not wait for the disk.
@@ -161,7 +206,7 @@ impl Store {
             _ => self.place.clone(),
         };
         let inner = Arc::new(crate::elsewhere::Elsewhere { inner: self.inner.clone(), runtime });
-        Self { inner, place, ..self.clone() }
+        Self { inner, place, mount: None, ..self.clone() }
     }
 
     /// The same bucket of S3, whose new objects get this content type.
@@ -517,39 +562,5 @@ impl Store {
         let parts = location.prefix_match(&self.prefix)?;
         let path: Path = parts.collect();
         Some(path.to_string())
-    }
-}
-
-/// Repeats an operation that failed for a reason that may pass, a few times.
-pub async fn with_retries<T, Work>(work: impl FnMut() -> Work) -> Result<T, StoreError>
-where
-    Work: Future<Output = Result<T, StoreError>>,
-{
-    retry(Duration::ZERO, work).await
-}
-
-/// Repeats an operation that failed for a reason that may pass, a few times and at least for the
-/// duration `patience`.
-pub async fn retry<T, Work>(
-    patience: Duration,
-    mut work: impl FnMut() -> Work,
-) -> Result<T, StoreError>
-where
-    Work: Future<Output = Result<T, StoreError>>,
-{
-    let begun = Instant::now();
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        match work().await {
-            Err(error)
-                if error.is_retryable()
-                    && (attempts < ATTEMPTS_MAX || begun.elapsed() < patience) =>
-            {
-                tracing::warn!(%error, attempts, "the store failed, trying again");
-                tokio::time::sleep(BACKOFF * (1 << attempts.min(BACKOFF_DOUBLINGS_MAX))).await;
-            }
-            outcome => return outcome,
-        }
     }
 }

@@ -138,6 +138,7 @@ async fn write_plain(store: &Store, key: &str, content: &Content) -> Result<Stor
     if let Some(folder) = store.plain_folder()
         && bytes >= DIRECT_BYTES_MIN
     {
+        store.check_mounted(key).await?;
         let (root, path, content) = (folder.to_owned(), folder.join(key), content.clone());
         let runtime = Handle::current();
         let written = tokio::task::spawn_blocking(move || {
@@ -150,7 +151,9 @@ async fn write_plain(store: &Store, key: &str, content: &Content) -> Result<Stor
             let end = || runtime.block_on(content.end()).map_err(missing);
             direct::write_file(&root, &path, &content.pieces, end, &before)
         });
-        let blake3 = attempt.joined(written).await?.map_err(|error| attempt.io(&error))?;
+        let written = attempt.joined(written).await?;
+        store.check_mounted(key).await?;
+        let blake3 = written.map_err(|error| attempt.io(&error))?;
         return Ok(Stored { bytes, blake3 });
     }
     let hashed = content.pieces.clone();

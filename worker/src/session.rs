@@ -8,13 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Address;
 use api::config::TlsSection;
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{CoordinatorFrame, WorkerFrame};
-use api::protocol::connect::{LEADER_KEY, Link, REVOKED_KEY, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::connect::{
+    LEADER_KEY, Link, REVOKED_KEY, STORE_MARK_KEY, TOKEN_KEY, endpoint, token_metadata,
+};
 use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
+use api::{Address, NodeId};
 use store::{SigningKeys, WorkerKey, task_secrets};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -29,9 +31,10 @@ use tracing::{debug, error, info, warn};
 use crate::credentials::Credentials;
 use crate::error::WorkerError;
 use crate::host::examine::Examiner;
+use crate::host::store_check::StoreCheck;
 use crate::offload::Host;
 use crate::tasks::ledger::{Ledger, frame};
-use crate::tasks::run_folder::{RunFolders, free_deleted};
+use crate::tasks::run_folder::{RunFolders, free_deleted, upload_queued};
 use crate::tasks::warm::Servers;
 use crate::tracking::Relay;
 
@@ -60,6 +63,19 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 /// Largest difference between the size of a frame and that of its message.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
+/// How often to look whether a host has passed its checks.
+const READY_POLL: Duration = Duration::from_millis(100);
+/// Why a host must be checked that does not see the store.
+const WAITS_FOR_STORE: &str = "it waits for the cluster's store";
+
+/// A connection that the leader has accepted.
+struct Welcomed {
+    leader: NodeId,
+    channel: Channel,
+    inbound: Streaming<CoordinatorFrame>,
+    heartbeat: Duration,
+}
+
 /// The settings of a session.
 pub(crate) struct SessionOptions {
     /// The first message of each connection. The present tasks are added.
@@ -84,6 +100,8 @@ enum Ended {
     Revoked(String),
     /// It has another token, key or certificate to show.
     Renewed,
+    /// Its store is no longer mounted, which only a new hello can tell the leader.
+    Unmounted,
     /// Anything else. Another attempt may succeed.
     Lost(String),
 }
@@ -91,6 +109,7 @@ enum Ended {
 pub(crate) struct Session {
     options: SessionOptions,
     examiner: Examiner,
+    store_check: StoreCheck,
     ledger: Arc<Ledger>,
     folders: Arc<RunFolders>,
     warm: Arc<Servers>,
@@ -115,6 +134,7 @@ impl Session {
         Self {
             options,
             examiner,
+            store_check: StoreCheck::new(folders.stores.clone()),
             ledger,
             folders,
             warm,
@@ -123,6 +143,10 @@ impl Session {
             was_welcome: false,
             away: None,
         }
+    }
+
+    pub(crate) fn store_check(&self) -> StoreCheck {
+        self.store_check.clone()
     }
 
     /// Keeps the worker connected until `stop`. Fails only if the cluster refuses the worker.
@@ -154,6 +178,10 @@ impl Session {
                     hint = Some(address);
                     continue;
                 }
+                Ended::Unmounted => {
+                    hint = Some(address);
+                    continue;
+                }
                 Ended::Denied(reason) if !self.was_welcome => {
                     return Err(match WorkerKey::parse(self.options.credentials.secret.reveal()) {
                         Some(_) => WorkerError::Identity { reason },
@@ -175,7 +203,11 @@ impl Session {
                     // A change of the leader takes only a moment and needs no warning.
                     let (since, said) = self.away.get_or_insert((Instant::now(), false));
                     if !*said && since.elapsed() >= AWAY_WARNING {
-                        warn!(%address, reason, "no connection to the leader; tasks continue");
+                        let text = match self.was_welcome {
+                            true => "no connection to the leader; tasks continue",
+                            false => "waiting for a coordinator: no connection to the leader",
+                        };
+                        warn!(%address, reason, "{text}");
                         *said = true;
                     } else {
                         debug!(%address, reason, "no connection to the leader");
@@ -209,30 +241,66 @@ impl Session {
         let opened = timeout(WELCOME_TIMEOUT, self.open(address, &frames, outbound)).await;
         let late = || Ended::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
         self.ledger.attached(matches!(opened, Ok(Ok(_))));
-        let (channel, inbound, heartbeat) = match opened {
+        if !matches!(opened, Ok(Ok(_))) {
+            self.relay.leader.send_replace(None);
+        }
+        let Welcomed { leader, channel, inbound, heartbeat } = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(ended)) => return ended,
             Err(_) => return late(),
         };
         (*welcomed, self.was_welcome, self.away) = (true, true, None);
         let (folders, token) = (Arc::clone(&self.folders), self.options.hello.token.clone());
+        let uploading =
+            upload_queued(folders.clone(), self.ledger.clone(), channel.clone(), token.clone());
+        let _uploading = AbortOnDropHandle::new(tokio::spawn(uploading));
         let warm = Arc::clone(&self.warm);
         let freeing = free_deleted(folders, channel, token, move |command| warm.end(command));
         let _freeing = AbortOnDropHandle::new(tokio::spawn(freeing));
-        self.relay.leader.send_replace(Link::new(address, &self.options.tls).ok());
-        let ended = self.converse(inbound, frames, heartbeat, stop).await;
+        let _announcing = self.announce_ready(leader, address.clone());
+
+        let store_check = self.store_check();
+        let ended = tokio::select! {
+            ended = self.converse(inbound, frames, heartbeat, stop) => ended,
+            problem = store_check.unmounted() => {
+                warn!("waiting for the store: {problem}");
+                Ended::Unmounted
+            }
+        };
         self.relay.leader.send_replace(None);
         self.ledger.attached(false);
         ended
     }
 
-    /// Connects, sends the first message and waits for the answer.
+    /// Says that the worker is ready, as soon as no check keeps work from it.
+    fn announce_ready(&self, leader: NodeId, address: Address) -> AbortOnDropHandle<()> {
+        let name = self.options.hello.name.clone();
+        let ledger = Arc::clone(&self.ledger);
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            while ledger.unhealthy().is_some() {
+                sleep(READY_POLL).await;
+            }
+            info!(target: "status", "worker `{name}` is ready: connected to coordinator {} at {address}", leader.0);
+        }))
+    }
+
+    /// Unless this host sees the store with the leader's mark, the leader will ask for checks until it does.
+    async fn verify_store(&self, mark: Option<String>) {
+        if let Err(problem) = self.store_check.expect_mark(mark).await {
+            warn!("waiting for the store: {problem}");
+        }
+        if !self.store_check.has_passed() {
+            self.ledger.set_unhealthy(Some(WAITS_FOR_STORE.into()));
+        }
+    }
+
+    /// Connects, verifies the store, sends the first message and waits for the answer.
     async fn open(
         &self,
         address: &Address,
         frames: &mpsc::Sender<WorkerFrame>,
         outbound: mpsc::Receiver<WorkerFrame>,
-    ) -> Result<(Channel, Streaming<CoordinatorFrame>, Duration), Ended> {
+    ) -> Result<Welcomed, Ended> {
         let lost = |error: &dyn std::error::Error| Ended::Lost(chain(error));
         let channel = endpoint(address, &self.options.tls)
             .map_err(|error| lost(&error))?
@@ -241,21 +309,28 @@ impl Session {
             .connect()
             .await
             .map_err(|error| lost(&error))?;
+        let mut request = Request::new(ReceiverStream::new(outbound));
+        if let Some(token) = token_metadata(&self.options.hello.token) {
+            request.metadata_mut().insert(TOKEN_KEY, token);
+        }
+        let response = WorkerSessionClient::new(channel.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX + ENVELOPE_BYTES)
+            .attach(request)
+            .await
+            .map_err(refused)?;
+
+        // Short-lived keys for the store come through the relay.
+        self.relay.leader.send_replace(Link::new(address, &self.options.tls).ok());
+        let mark = response.metadata().get(STORE_MARK_KEY).and_then(|mark| mark.to_str().ok());
+        let mark = mark.map(str::to_owned);
+        let mut inbound = response.into_inner();
+        self.verify_store(mark).await;
+
         let (sequence, tasks) = self.ledger.begin_session();
         let (unhealthy, saving) = (self.ledger.unhealthy(), self.ledger.saving());
         let hello = WorkerHello { tasks, unhealthy, saving, ..self.options.hello.clone() };
         let first = frame(sequence, &WorkerMessage::Hello(Box::new(hello)));
         frames.send(first).await.map_err(|error| lost(&error))?;
-        let mut request = Request::new(ReceiverStream::new(outbound));
-        if let Some(token) = token_metadata(&self.options.hello.token) {
-            request.metadata_mut().insert(TOKEN_KEY, token);
-        }
-        let mut inbound = WorkerSessionClient::new(channel.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX + ENVELOPE_BYTES)
-            .attach(request)
-            .await
-            .map_err(refused)?
-            .into_inner();
         loop {
             let frame = inbound.message().await.map_err(refused)?;
             let Some(frame) = frame else {
@@ -269,7 +344,8 @@ impl Session {
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
                     self.ledger.set_leader_is_current(frame.reads_merged_logs);
-                    Ok((channel, inbound, heartbeat.0.max(HEARTBEAT_MIN)))
+                    let heartbeat = heartbeat.0.max(HEARTBEAT_MIN);
+                    Ok(Welcomed { leader: node, channel, inbound, heartbeat })
                 }
                 _ => Err(Ended::Lost("its first message has the wrong type".into())),
             };
@@ -331,7 +407,8 @@ impl Session {
                     match decode(&frame) {
                         Ok(CoordinatorMessage::Offload { request, task: Some(task) }) => {
                             let coordinators = self.options.coordinators.addresses();
-                            let host = Host { coordinators, ..self.options.host.clone() };
+                            let mut host = Host { coordinators, ..self.options.host.clone() };
+                            host.store.mark = self.folders.stores.mark();
                             let run = async move { (request, host.run(*task).await) };
                             by_request.insert(request, offloads.spawn(run));
                         }

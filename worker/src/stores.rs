@@ -14,6 +14,8 @@ use crate::host::folder::log_folder;
 
 /// It is beside the output of its task, which the next worker in this folder may have to upload.
 const GRANT_FILE: &str = "grant";
+/// Keeps the mark for the next worker in this folder, which uploads output before it hears from a leader.
+const MARK_FILE: &str = "store-mark";
 /// With more workloads, all stores are opened again.
 const OPEN_MAX: usize = 256;
 
@@ -22,6 +24,9 @@ const OPEN_MAX: usize = 256;
 pub(crate) struct Stores {
     own: Store,
     issued: Option<Arc<Issued>>,
+    /// The key of the object that marks the cluster's store.
+    mark: Arc<Mutex<Option<String>>>,
+    mark_file: Option<PathBuf>,
 }
 
 struct Issued {
@@ -32,16 +37,21 @@ struct Issued {
 
 impl From<Store> for Stores {
     fn from(own: Store) -> Self {
-        Self { own, issued: None }
+        Self { own, issued: None, mark: Arc::default(), mark_file: None }
     }
 }
 
 impl Stores {
     /// `section`: that of `own`, with its address. `logs`: the folder with the output of tasks.
     pub(crate) fn new(own: Store, section: StoreSection, logs: PathBuf) -> Self {
+        let mark_file = logs.with_file_name(MARK_FILE);
+        own.require_mark(fs::read_to_string(&mark_file).ok().filter(|mark| !mark.is_empty()));
+
         let issued = section.s3.issuer.is_some();
         Self {
             own,
+            mark_file: Some(mark_file),
+            mark: Arc::default(),
             issued: issued.then(|| Arc::new(Issued { section, logs, open: Mutex::default() })),
         }
     }
@@ -49,6 +59,23 @@ impl Stores {
     /// The one for no task.
     pub(crate) fn own(&self) -> &Store {
         &self.own
+    }
+
+    /// The key of the object that marks the cluster's store, if a leader has named one.
+    pub(crate) fn mark(&self) -> Option<String> {
+        lock(&self.mark).clone()
+    }
+
+    /// From now on, a folder without this mark is not used. Returns whether the mark has changed.
+    pub(crate) fn set_mark(&self, mark: Option<String>) -> bool {
+        self.own.require_mark(mark.clone());
+        let has_changed = std::mem::replace(&mut *lock(&self.mark), mark.clone()) != mark;
+        if let Some(file) = self.mark_file.as_ref().filter(|_| has_changed)
+            && let Err(error) = fs::write(file, mark.unwrap_or_default())
+        {
+            warn!(%error, "cannot save the mark of the store");
+        }
+        has_changed
     }
 
     /// Whether the store can refuse one workload and accept another.

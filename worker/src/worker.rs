@@ -21,6 +21,7 @@ use tracing::{error, info, warn};
 
 use crate::credentials::Credentials;
 use crate::error::WorkerError;
+use crate::exec::CacheCleaner;
 use crate::host::cgroup::ControlGroups;
 use crate::host::examine::Examiner;
 use crate::host::folder::Folder;
@@ -40,7 +41,7 @@ use crate::tasks::agent::Agent;
 use crate::tasks::app::Access;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
-use crate::tasks::run_folder::RunFolders;
+use crate::tasks::run_folder::{RunFolders, queue_inherited};
 use crate::tasks::strays;
 use crate::tasks::surroundings::Surroundings;
 use crate::tasks::task::{OVERSTAYED, store_for_ranks};
@@ -57,7 +58,7 @@ const LOGS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval in which tasks are killed again that have not ended yet.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of kills after which the worker ends although a task still runs, because its process
-/// hangs in the kernel. Its record remains, and the next run of the worker refuses to start as long
+/// hangs in the kernel or the store is down. Its record remains, and the next run of the worker refuses to start as long
 /// as the process exists.
 const KILLS_MAX: u32 = 10;
 /// Why tasks end when the worker does.
@@ -141,9 +142,13 @@ impl Worker {
         let archive = Archive::start(stores.clone(), folder.logs(), spooler.grown.clone());
         let folders =
             Arc::new(RunFolders::new(options.dir.join("runs"), stores, options.name.clone()));
+        let _cleaner =
+            CacheCleaner::start(&folders.cache("images"), &options.dir, config.worker.cache_size)
+                .map_err(thread)?;
         let fences = Fences::new(&config.worker, Arc::clone(&folders));
         let examiner = Examiner::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());
+        queue_inherited(&folders, &ledger);
         let found = resources::detect(&Sources::of_host(), config.worker.gpus.as_ref()).await;
         let locked = crate::LockedMemory::raise();
         if let Some(warning) = locked.warning().filter(|_| !found.gpus.is_empty())
@@ -194,12 +199,19 @@ impl Worker {
         let agent = Agent::new(folder, options.slots + options.endpoint_slots, shared);
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
         let session = Session::new(hello, examiner, ledger.clone(), folders, warm, relay, orders);
+        let store_check = session.store_check();
         let stop_timeout = config.worker.stop_timeout.0;
         let notices = Notices::start(&config.worker.notices);
         info!(worker = %options.name, slots = options.slots, "worker starts");
         let leaves = Leaves::default();
         let address = config.worker.address();
-        let check = HostCheck::new(options.dir.clone(), address, options.program.clone(), gpus);
+        let check = HostCheck::new(
+            options.dir.clone(),
+            address,
+            options.program.clone(),
+            gpus,
+            store_check,
+        );
         let checks = Checks::new(check, ledger.clone());
         shutdown.run_until_cancelled(checks.before_work()).await;
         let running = Running {
@@ -300,7 +312,10 @@ impl Running {
                 break;
             }
             if kills > KILLS_MAX {
-                error!("a killed rank does not end, because it hangs in the kernel");
+                error!(
+                    "a task does not end: its process hangs in the kernel, or its results wait for the store; the next \
+                     start of this worker uploads them"
+                );
                 break;
             }
             let killing = deadline.unwrap_or_else(Instant::now);
@@ -372,7 +387,7 @@ impl Running {
     fn heed(&mut self, notice: Option<Notice>) -> Option<Instant> {
         match notice {
             Some(notice) if notice.urgency == Urgency::Leave => {
-                info!(cause = notice.cause, "worker leaves");
+                info!(target: "status", cause = notice.cause, "worker leaves");
                 let reason = format!("the worker is leaving: {}", notice.cause);
                 return Some(self.end(&notice.cause, &reason, notice.left()));
             }
@@ -397,7 +412,7 @@ impl Running {
                 self.ledger.leave_again();
             }
             CoordinatorMessage::Drain { deadline, reason } => {
-                info!(reason, "worker drains");
+                info!(target: "status", reason, "worker drains");
                 let limit = task_limit(self.stop_timeout, deadline.map(|span| span.0));
                 let deadline = deadline.map(|span| Instant::now() + span.0);
                 let cause = reason.clone();

@@ -13,8 +13,8 @@ use crate::units::Span;
 pub struct StoreSection {
     /// `file://` folder or `s3://bucket/prefix` (also `gs://`, `az://`); empty: the folder `store` in cluster.dir.
     pub uri: String,
-    /// How long a rank tries to write a checkpoint while the store is full or does not answer. Then
-    /// the rank fails.
+    /// How long a rank tries to write a checkpoint while the store is full. Then the rank fails. A store
+    /// that does not answer is waited for without a limit, unless this is "0s".
     pub patience: Span,
     /// Further buckets of a cloud that you use, such as ["s3://datasets"]. Commands print a notice before
     /// they use any other, and refuse it with cluster.offline.
@@ -29,6 +29,9 @@ pub struct StoreSection {
     /// Encryption of what the cluster stores. Set one of the two keys to turn it on. It must be the
     /// same on every host, and set before the store is used for the first time.
     pub encryption: EncryptionSection,
+    /// No setting: a worker names here the object without which a folder counts as not mounted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mark: Option<String>,
 }
 
 impl Default for StoreSection {
@@ -41,6 +44,7 @@ impl Default for StoreSection {
             gcs: GcsSection::default(),
             azure: AzureSection::default(),
             encryption: EncryptionSection::default(),
+            mark: None,
         }
     }
 }

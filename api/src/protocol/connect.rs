@@ -27,6 +27,8 @@ pub const LEADER_KEY: &str = "cohort-leader";
 pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
 /// The gRPC metadata key that is set if the leader does not know the identity of a worker.
 pub const REVOKED_KEY: &str = "cohort-revoked";
+/// The gRPC metadata key with which the leader tells a worker which object marks the cluster's store.
+pub const STORE_MARK_KEY: &str = "cohort-store-mark";
 /// The header with the id of a request, in every answer over HTTP or gRPC.
 pub const REQUEST_ID_KEY: &str = "x-cohort-request-id";
 

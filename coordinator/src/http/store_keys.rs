@@ -16,6 +16,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use coordinator_core::Records;
+use coordinator_core::moved::Base;
 use gate::{Gate, Refused};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -159,6 +160,8 @@ impl Shared {
             let mut keys = Vec::from(OF_ALL_WORKERS.map(|key| (key.to_owned(), false)));
             if let Some(id) = &id {
                 keys.extend(keys_of_worker(&gate.records(), &worker, id, self.read(signed)));
+            } else {
+                keys.extend(Base::of(&gate.records()).map(|base| (base.mark_key(), false)));
             }
             let policy = issued::policy(&Reach::default(), &store.uri, &keys, &[]);
             let issued = self.assume(&format!("worker.{worker}"), Some(policy)).await?;

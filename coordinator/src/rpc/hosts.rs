@@ -39,6 +39,13 @@ impl Hosts {
         Self { config: config.clone(), store, questions, waiting: Mutex::default() }
     }
 
+    /// The key of the object by which workers recognise the store. `None`: this coordinator's store is no copy of the
+    /// cluster's, so it gets no mark.
+    pub(super) fn store_mark(&self, records: &Records) -> Option<String> {
+        let base = Base::of(records)?;
+        Move::between(&base.uri, &self.config.store_uri()).is_none().then(|| base.mark_key())
+    }
+
     /// The facts as JSON: first those of this coordinator.
     pub(super) async fn examine(self: &Arc<Self>, records: &Records) -> Vec<Vec<u8>> {
         // It cleans up also if the caller leaves.

@@ -168,7 +168,9 @@ pub(crate) fn answer(
     }
     Some(match found {
         Ok(Some((_, found))) => {
-            let json = json!({ "record": { "status": { "phase": found.status.phase } } });
+            let status =
+                json!({ "phase": found.status.phase, "submitted_ms": found.status.submitted_ms });
+            let json = json!({ "record": { "status": status } });
             Ok(pb::ExecuteReply { json: json.to_string().into_bytes(), notices: Vec::new() })
         }
         Ok(None) => Err(Status::not_found("no such workload")),

@@ -14,6 +14,7 @@ use api::caller::{Caller, Front};
 use api::pb::worker_session_server::WorkerSession;
 use api::pb::{CoordinatorFrame, WorkerFrame};
 use api::protocol::command::Command;
+use api::protocol::connect::STORE_MARK_KEY;
 use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use coordinator_core::SessionId;
 use coordinator_core::members::Members;
@@ -86,7 +87,15 @@ impl WorkerSession for SessionService {
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
-        Ok(Response::new(Box::pin(stream::unfold(writer, Writer::next))))
+
+        // The worker checks its store before its hello, so this response must not wait for that.
+        let frames: Frames = Box::pin(stream::unfold(writer, Writer::next));
+        let mut response = Response::new(frames);
+        let mark = self.hosts.store_mark(&self.peers.raft.records());
+        if let Some(mark) = mark.and_then(|mark| mark.parse().ok()) {
+            response.metadata_mut().insert(STORE_MARK_KEY, mark);
+        }
+        Ok(response)
     }
 }
 

@@ -14,6 +14,7 @@ RIGHTS = ("Uid", "Gid", "Groups", "Umask", "CapEff", "NoNewPrivs", "Seccomp", "C
 # Python or the loader have read these before `sitecustomize` runs.
 AT_START = ("COHORT_RECOVER", "PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_")
 PR_SET_PDEATHSIG = 1
+RLIMIT_LOCKS = 10
 CAPABILITY_VERSION = 0x20080522
 
 
@@ -77,6 +78,23 @@ def join(users: int, files: int) -> None:
 
 def end_with_parent() -> None:
     call("prctl", PR_SET_PDEATHSIG, 9, 0, 0, 0)
+
+
+def task_tag() -> list[str]:
+    """The soft and hard limit by which the worker recognises the descendants of a task."""
+    try:
+        return next(it for it in lines("limits") if it.startswith("Max file locks")).split()[3:5]
+    except (OSError, StopIteration):
+        return []
+
+
+def set_task_tag(tag: list[str]) -> None:
+    import contextlib
+    import resource
+
+    # A task may have no tag, and a sandbox may refuse it.
+    with contextlib.suppress(IndexError, OSError, ValueError):
+        resource.setrlimit(RLIMIT_LOCKS, (int(tag[0]), int(tag[1])))
 
 
 def set_variables(variables: Mapping[str, str]) -> None:

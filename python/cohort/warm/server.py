@@ -274,6 +274,7 @@ class Server:
             watch(stand_in, pid)
         process.end_with_parent()
         os.setpgid(0, 0)
+        process.set_task_tag(request["tag"])
         for number, file in enumerate(files):
             if number < 3:
                 os.dup2(file, number)

@@ -20,6 +20,7 @@ def hand_over(worker: _socket.socket, own_address: str, offer: str) -> str:
         "secret": secret,
         "variables": os.environ.copy(),
         "facts": process.launch() | process.confinement(),
+        "tag": process.task_tag(),
         "worker": (own_address, os.getppid()),
     }
     server = None

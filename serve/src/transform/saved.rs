@@ -285,7 +285,14 @@ impl Saved {
         let name = self.output_of(file);
         let (id, patience) =
             (format!("{}g{}", digest(&self.root), self.generation.0), self.store.patience);
-        retry(patience, || self.outputs.write(&name, &id, bytes, content())).await?;
+        // The output may be in a bucket inside the store's folder.
+        let write_output = || async {
+            self.store.check_mounted(&name).await?;
+            let written = self.outputs.write(&name, &id, bytes, content()).await;
+            self.store.check_mounted(&name).await?;
+            written
+        };
+        retry(patience, write_output).await?;
         let mark = format!("{}/{}/done/{records}-{bytes}", self.root, file.id());
         retry(patience, || self.store.put(&mark, Bytes::new())).await
     }

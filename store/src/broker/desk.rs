@@ -83,7 +83,8 @@ impl Desk {
     ///
     /// # Errors
     /// If the process has too many open files.
-    pub fn new(section: StoreSection, rights: Rights) -> io::Result<Self> {
+    pub fn new(section: StoreSection, mut rights: Rights) -> io::Result<Self> {
+        rights.keys.extend(section.mark.clone().map(|mark| (mark, false)));
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (staged, lenders, clouds) = Default::default();
         Ok(Self { section, rights, runtime, staged, lenders, clouds })

@@ -6,7 +6,7 @@
 //! for another's upload, and the coordinator is not needed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use algorithms::Table;
@@ -51,6 +51,7 @@ pub struct Checkpoints {
     newest: Option<Step>,
     /// Steps whose manifest rank 0 has begun to write and that are not known to be complete.
     committing: BTreeSet<Step>,
+    control: Control,
 }
 
 /// A staged checkpoint whose shards are not all written yet. The same on every rank.
@@ -92,6 +93,7 @@ impl Checkpoints {
             pending: None,
             newest: place.restore.as_ref().map(|fact| fact.step),
             committing: BTreeSet::new(),
+            control: control.clone(),
         })
     }
 
@@ -134,6 +136,7 @@ impl Checkpoints {
         }
         let begun = Instant::now();
         let former = self.pending.as_ref().map(|pending| pending.step);
+        self.report_earlier_checkpoints()?;
         self.complete(communicator)?;
         if let Some(former) = former
             && begun.elapsed() >= WAIT_WORTH_TELLING
@@ -187,6 +190,19 @@ impl Checkpoints {
         Ok(())
     }
 
+    /// Finishes and reports the earlier checkpoints before rank 0 waits for the pending one. A spot deadline may
+    /// cut that upload off, and the leader would never learn of them.
+    fn report_earlier_checkpoints(&mut self) -> Result<(), TrainError> {
+        while self.pending.is_some()
+            && let Some(step) = self.committing.first().copied()
+        {
+            let fact = self.saver()?.wait_committed(step)?;
+            self.committing.remove(&step);
+            self.control.report(&RankReport::Checkpoint(fact))?;
+        }
+        Ok(())
+    }
+
     /// Waits for this rank's shard of the pending checkpoint, gathers all, and begins the manifest.
     fn complete(&mut self, communicator: &mut dyn Communicator) -> Result<(), TrainError> {
         let Some(pending) = self.pending.take() else { return Ok(()) };
@@ -227,6 +243,7 @@ impl Checkpoints {
         &mut self,
         communicator: &mut dyn Communicator,
     ) -> Result<Vec<CheckpointFact>, TrainError> {
+        self.report_earlier_checkpoints()?;
         self.complete(communicator)?;
         let mut facts = self.committed()?;
         for step in std::mem::take(&mut self.committing) {
@@ -254,14 +271,13 @@ impl Checkpoints {
 /// Says when to stop waiting for the store: when the group is broken off, so that this rank can
 /// join the next generation. A long wait is reported, because the leader would take it for a hang.
 fn patience(control: Control) -> impl Fn(Duration) -> bool + Send + Sync {
-    let is_reported = AtomicBool::new(false);
+    let last_second = AtomicU64::new(0);
     move |waited| {
-        let is_long = waited >= WAIT_WORTH_TELLING;
-        if is_long && !is_reported.swap(is_long, Ordering::Relaxed) {
+        let second = waited.as_secs();
+        if last_second.swap(second, Ordering::Relaxed) != second && waited >= WAIT_WORTH_TELLING {
             // If the worker is gone, this process ends too.
-            let _ = control.report(&RankReport::Busy { what: "the store".to_owned() });
+            let _ = control.report(&RankReport::waiting_for_store());
         }
-        is_reported.store(is_long, Ordering::Relaxed);
         control.is_interrupted()
     }
 }

@@ -110,6 +110,10 @@ fn run(
 
     let local = channels::localize_selected(&spec.channel_uris(), &spec.selections(), &store)?;
     let store = Store::open(&store, &store.uri).map_err(SaveError::from)?;
+    let reporter = control.clone();
+    // If the worker is gone, this process ends too.
+    Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
+
     let algorithm = algorithms::algorithm(&spec.algorithm)?;
     let training = algorithm.open(spec, &local)?;
     let found = training.reports();

@@ -1,6 +1,6 @@
 //! Checks, when the leader asks, whether a rank could run on this host.
 //!
-//! These are checked at the same time: the data folder, the address on which ranks listen,
+//! These are checked at the same time: the data folder, the store, the address on which ranks listen,
 //! and, in processes of their own, memory, arithmetic and GPUs, so that a broken device cannot
 //! crash the worker. A check that hangs counts as failed, and is not started again before it has
 //! ended.
@@ -26,6 +26,7 @@ use tracing::{info, warn};
 
 pub use self::gpus::test_first_gpu;
 pub(crate) use self::gpus::{FirstUse, GpuTest};
+use crate::host::store_check::StoreCheck;
 use crate::tasks::ledger::Ledger;
 
 /// One thing that a rank needs of its host.
@@ -42,26 +43,35 @@ pub(crate) struct HostCheck {
     needs: Vec<Need>,
     program: PathBuf,
     gpus: GpuTest,
+    store: StoreCheck,
     limit: Duration,
 }
 
 impl HostCheck {
     /// Checks of the host with this data folder, address for ranks and `cluster` binary.
-    pub(crate) fn new(folder: PathBuf, address: IpAddr, program: PathBuf, gpus: GpuTest) -> Self {
+    pub(crate) fn new(
+        folder: PathBuf,
+        address: IpAddr,
+        program: PathBuf,
+        gpus: GpuTest,
+        store: StoreCheck,
+    ) -> Self {
         let needs = vec![
             Need::new("the data folder", move || folder::check(&folder)),
             Need::new("the address of its ranks", move || loopback::check(address)),
         ];
-        Self { needs, program, gpus, limit: CHECK_TIMEOUT }
+        Self { needs, program, gpus, store, limit: CHECK_TIMEOUT }
     }
 
     /// Everything that is wrong with the host, within [`CHECK_TIMEOUT`].
     pub(crate) async fn run(&self) -> Vec<String> {
         let checks = futures::future::join_all(self.needs.iter().map(|need| need.run(self.limit)));
         let test = self_test::run(&self.program, self.limit);
-        let (checks, test, gpus) = tokio::join!(checks, test, self.gpus.run(self.limit));
+        let (checks, test, gpus, store) =
+            tokio::join!(checks, test, self.gpus.run(self.limit), self.store.run(self.limit));
+        let store = store.map_err(|wrong| format!("the store: {wrong}"));
         let test = test.map_err(|wrong| format!("the self-test: {wrong}"));
-        checks.into_iter().chain([test]).filter_map(Result::err).chain(gpus).collect()
+        checks.into_iter().chain([store, test]).filter_map(Result::err).chain(gpus).collect()
     }
 }
 

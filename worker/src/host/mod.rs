@@ -12,4 +12,5 @@ pub(crate) mod network;
 pub(crate) mod notice;
 pub mod procfs;
 pub(crate) mod resources;
+pub(crate) mod store_check;
 pub(crate) mod usage;

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod app;
+pub(crate) mod descendants;
 pub(crate) mod ledger;
 pub(crate) mod memory;
 pub(crate) mod process;

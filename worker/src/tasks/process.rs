@@ -28,6 +28,7 @@ use tracing::warn;
 
 use crate::host::cgroup::TaskGroup;
 use crate::host::procfs::Stat;
+use crate::tasks::descendants::Descendants;
 use crate::tasks::strays::RankRecord;
 
 /// Starts that can wait for that thread. Each takes about a millisecond.
@@ -50,6 +51,8 @@ pub(crate) struct Launch {
     pub(crate) input: Vec<u8>,
     /// Its control groups.
     pub(crate) limits: TaskGroup,
+    /// Whether all its descendants end with it, also those outside its process group.
+    pub(crate) owns_descendants: bool,
 }
 
 /// A process that has just been started.
@@ -63,6 +66,8 @@ pub(crate) struct Started {
     pub(crate) stderr: ChildStderr,
     /// Its exit status, sent when the other processes of its group have been killed, too.
     pub(crate) ended: oneshot::Receiver<ExitStatus>,
+    /// Sent after that, when its other descendants have ended.
+    pub(crate) descendants_killed: oneshot::Receiver<()>,
 }
 
 type Request = (Launch, oneshot::Sender<io::Result<Started>>);
@@ -119,6 +124,10 @@ fn start(launch: &Launch) -> io::Result<Started> {
         |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
     command.envs(&launch.environment).envs(api::outside::variables(has));
     launch.limits.enclose(&mut command)?;
+    let descendants = match launch.owns_descendants {
+        true => Descendants::track(&mut command, &launch.environment)?,
+        false => Descendants::default(),
+    };
     let mut child = command.spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("{}: {error}", launch.program.display()))
     })?;
@@ -128,25 +137,37 @@ fn start(launch: &Launch) -> io::Result<Started> {
     let pipes = child.stdout.take().zip(child.stderr.take());
     let (stdout, stderr) = pipes.ok_or_else(|| io::Error::other("the child has no pipes"))?;
     let pid = child.id();
-    let group = Group::new(pid);
+    let group = Group { descendants: descendants.clone(), ..Group::new(pid) };
     // These must happen before the thread below waits for the process, because its id may be used
     // again afterwards.
-    let record = RankRecord::of(&launch.task, pid);
+    let record = RankRecord::of(&launch.task, pid, descendants);
     let admitted = launch.limits.admit(pid);
     let (sender, ended) = oneshot::channel();
+    let (report_killed, descendants_killed) = oneshot::channel();
     let waited = group.clone();
     std::thread::Builder::new()
         .name(format!("wait-{pid}"))
         .spawn(move || {
             // It does not matter if nobody waits for the status.
             let _ = sender.send(waited.wait(child));
+            waited.descendants.kill();
+            let _ = report_killed.send(());
             // As the first process of a container, the worker inherits what the task has left, such as its broker.
             let left = || waitid(Id::PGid(Pid::from_raw(pid.cast_signed())), WaitPidFlag::WEXITED);
             while std::process::id() == 1 && left().is_ok() {}
         })
         .inspect_err(|_| group.kill())?;
     let record = admitted.and(record).inspect_err(|_| group.kill())?;
-    Ok(Started { pid, record, guard: KillOnDrop(group), control, stdout, stderr, ended })
+    Ok(Started {
+        pid,
+        record,
+        guard: KillOnDrop(group),
+        control,
+        stdout,
+        stderr,
+        ended,
+        descendants_killed,
+    })
 }
 
 /// A standard input from which a process can read some bytes.
@@ -169,12 +190,18 @@ pub(crate) struct Group {
     pid: Arc<Mutex<Option<Pid>>>,
     /// The leader of the group that it stands in for, and its `start_ticks`.
     followed: Arc<OnceLock<(Pid, u64)>>,
+    /// All processes of the task, also those that have left the group.
+    pub(crate) descendants: Descendants,
 }
 
 impl Group {
     fn new(pid: u32) -> Self {
         let pid = i32::try_from(pid).ok().map(Pid::from_raw);
-        Self { pid: Arc::new(Mutex::new(pid)), followed: Arc::default() }
+        Self {
+            pid: Arc::new(Mutex::new(pid)),
+            followed: Arc::default(),
+            descendants: Descendants::default(),
+        }
     }
 
     /// Sends SIGKILL to all processes, unless the first one has ended.

@@ -239,6 +239,8 @@ impl Program {
             Assignment::Train(train) => train.watch.clone(),
             _ => Watch::default(),
         };
+        let mut store = Tenancy::store_for(tenancy.as_deref(), shared);
+        store.mark = shared.folders.stores.mark();
         let mut program = Self {
             inquiry,
             watch,
@@ -254,7 +256,7 @@ impl Program {
                 is_rank: matches!(*assignment, Assignment::Train(_)),
                 first: Box::new(RankOrder::Assignment {
                     assignment,
-                    store: Tenancy::store_for(tenancy.as_deref(), shared),
+                    store,
                     data: shared.data.clone(),
                     serve: shared.serve.clone(),
                     exec,

@@ -12,17 +12,21 @@
 //! runs/ID/changes/g1-r0  what process 0 has changed in its image and its data, until it has ended
 //! ```
 
+mod backlog;
 mod deleted;
 mod entering;
+pub(crate) mod finished;
 mod folder_use;
 mod layout;
 mod listing;
 pub(crate) mod notes;
+pub(crate) mod pending;
 mod unsaved;
+mod uploader;
 pub(crate) mod view;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -31,24 +35,26 @@ use std::{fs, io};
 use api::lock;
 use api::spec::command::CommandSpec;
 use api::{Generation, Name, Rank, TaskId};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use store::Store;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, watch};
 use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
+use self::backlog::Backlog;
 pub(crate) use self::deleted::free_deleted;
 pub(crate) use self::entering::Role;
 pub(crate) use self::layout::{Layout, Owner};
 pub(crate) use self::listing::{Listing, Places};
 pub(crate) use self::notes::Notes;
+use self::pending::PendingUploads;
+pub(crate) use self::uploader::{queue_inherited, upload_queued};
 pub(crate) use self::view::{METRICS_FILE, View};
 use crate::exec::HostCache;
 use crate::exec::container::delete_changes;
-use crate::host::procfs::{OpenFiles, Stat, processes, variable};
+use crate::host::procfs::OpenFiles;
 use crate::stores::Stores;
+use crate::tasks::descendants::Descendants;
 use crate::tasks::saved_files::{Ends, SavedFiles};
 use crate::tenant::acting::Acting;
 
@@ -59,9 +65,6 @@ const FOLDERS_MAX: usize = 8;
 pub(crate) const ENVIRONMENT: &str = ".environment";
 /// The folder among the changes of a process with those to data that others read, too.
 pub(crate) const STORED: &str = "stored";
-/// How often to look for processes that are left, and the longest pause after a look.
-const KILL_ROUNDS: u64 = 100;
-const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The folders of all commands on this host.
 pub(crate) struct RunFolders {
@@ -69,6 +72,7 @@ pub(crate) struct RunFolders {
     pub(crate) stores: Stores,
     worker: Name,
     runs: Mutex<BTreeMap<Key, Counted>>,
+    pending: PendingUploads,
 }
 
 /// The rank is given for a process that has its own folders.
@@ -87,8 +91,7 @@ struct HostRun {
     layout: Layout,
     /// The generation under which its files are stored.
     generation: Generation,
-    /// Its processes have started later than this.
-    start_ticks: u64,
+    backlog: Backlog,
     /// Set when the source folder is there. The instances of a generation share it.
     source: Arc<OnceCell<()>>,
     /// Set when the folders are ready.
@@ -147,17 +150,20 @@ pub(crate) struct FolderUse {
     key: Key,
     run: Arc<HostRun>,
     is_joining: bool,
-    /// Whether the last save waits for as long as the store is down. Nobody can compute a notebook's files again.
-    pub(crate) is_patient: bool,
+    /// Whether it is an app, whose last save also waits for as long as the store is full. Nobody can compute a notebook's files again.
+    pub(crate) is_app: bool,
     /// Whether `cluster exec` has copied the packages with which its model is served.
     pub(crate) is_kept: bool,
+    /// Set when its task is stopped or killed.
+    pub(crate) stop_requested: Arc<AtomicBool>,
     /// Waits for the view of the process.
     _viewing: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
 impl RunFolders {
     pub(crate) fn new(root: PathBuf, stores: impl Into<Stores>, worker: Name) -> Self {
-        Self { root, stores: stores.into(), worker, runs: Mutex::default() }
+        let pending = PendingUploads::new(root.with_file_name("pending"));
+        Self { root, stores: stores.into(), worker, runs: Mutex::default(), pending }
     }
 
     pub(crate) fn worker(&self) -> &Name {
@@ -258,21 +264,11 @@ impl RunFolders {
         self.run(task).map(|run| run.notes.clone())
     }
 
-    /// Tells whether a process or its parents were started for a task.
-    fn is_of(&self, task: &TaskId) -> impl Fn(i32, &Stat) -> bool {
-        let (own, first) = (self.metrics(task), self.run(task).map_or(0, |run| run.start_ticks));
-        // A restart would wait for the environments of all processes of the host.
-        move |pid, stat| {
-            stat.start_ticks >= first
-                && variable(pid, METRICS_FILE).is_some_and(|file| Path::new(&file) == own)
-        }
-    }
-
     /// Call this before a process is told to end or killed: it may end at once, and only now it can be seen which of its
     /// files are incomplete.
-    pub(crate) fn before_signal(&self, task: &TaskId, is_kill: bool) {
+    pub(crate) fn before_signal(&self, task: &TaskId, descendants: &Descendants, is_kill: bool) {
         let Some(run) = self.run(task) else { return };
-        let open = OpenFiles::of(self.is_of(task));
+        let open = OpenFiles::of(|pid, stat| descendants.contains(pid, stat));
         lock(&run.ends).signalled(task.rank, open, is_kill);
     }
 
@@ -297,27 +293,9 @@ impl RunFolders {
         runs.iter().any(|(key, it)| key.0 == *command && *lock(&it.run.lost_in) == Some(generation))
     }
 
-    /// Kills what a process has left behind. The program may have moved its children to other process groups.
-    pub(crate) fn kill_detached(&self, task: &TaskId) {
-        // A process that ends loses its environment before its files, and with them the GPUs.
-        let (is_of, mut killed) = (self.is_of(task), BTreeMap::new());
-        // They may start further ones meanwhile.
-        for round in 1..=KILL_ROUNDS {
-            let left = processes().filter(|(pid, stat)| is_of(*pid, stat));
-            let left: Vec<_> = left.map(|(pid, stat)| (pid, stat.start_ticks)).collect();
-            let is_there = |(pid, start): (&i32, &u64)| {
-                Stat::of(*pid).is_some_and(|stat| stat.start_ticks == *start && stat.is_alive())
-            };
-            if left.is_empty() && !killed.iter().any(is_there) {
-                return;
-            }
-            for (pid, start) in left {
-                // Fails if it has just ended.
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-                killed.insert(pid, start);
-            }
-            std::thread::sleep(KILL_INTERVAL.min(Duration::from_millis(round)));
-        }
+    /// Whether the folder of a command has files that the store lacks.
+    fn has_unsaved(&self, command: &Name) -> bool {
+        self.pending.has_record(command) || unsaved::marker(&self.folder(command)).exists()
     }
 
     /// The commands that have a folder here and no process, with the time since the folder was changed.
@@ -357,7 +335,7 @@ impl RunFolders {
 
     /// Deletes the folder of a command, unless it is used or has files that the store lacks. Returns whether it is gone.
     pub(crate) fn remove_saved(&self, command: &Name) -> bool {
-        if !unsaved::marker(&self.folder(command)).exists() {
+        if !self.has_unsaved(command) {
             self.remove(command);
         }
         !self.folder(command).exists()
@@ -365,6 +343,10 @@ impl RunFolders {
 
     /// Deletes what this host has of a command that was deleted.
     fn forget(&self, command: &Name) {
+        // The uploader decides first: the command may belong to a cluster that was lost.
+        if self.pending.is_queued(command) {
+            return;
+        }
         self.remove(command);
         // Its output may have been removed already.
         let _ = fs::remove_dir_all(self.root.with_file_name("logs").join(command.as_str()));
@@ -374,7 +356,7 @@ impl RunFolders {
     fn remove_old(&self) {
         let mut unused = self.unused();
         unused.retain(|(name, _)| !lock(&self.runs).keys().any(|key| key.0 == *name));
-        unused.retain(|(name, _)| !unsaved::marker(&self.folder(name)).exists());
+        unused.retain(|(name, _)| !self.has_unsaved(name));
         unused.sort_by_key(|(_, age)| *age);
         unused.iter().skip(FOLDERS_MAX).for_each(|(name, _)| self.remove(name));
     }

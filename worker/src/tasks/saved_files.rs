@@ -9,6 +9,9 @@
 //! A file that may be incomplete stays as it was in the tree before, and files that were deleted along with it come back.
 //! So a program finds its former checkpoint if it was killed while it replaced that by a new one.
 
+mod copies;
+mod snapshot;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -21,7 +24,7 @@ use api::{Generation, Name, Rank, TaskId};
 use store::{Entry, Locate, SAVED_CHECKPOINTS, Store, StoreError, StoredFile, Tree, keys};
 
 use crate::host::procfs::OpenFiles;
-use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View};
+use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View, finished};
 
 /// What a process wrote within this time before it was killed by others may be incomplete.
 const LAST_WRITES: Duration = Duration::from_secs(2);
@@ -58,6 +61,8 @@ pub(crate) struct SavedFiles {
     open: OpenFiles,
     /// What `last` contains and the folder did not when it was last looked at.
     gone: BTreeSet<String>,
+    /// Files that have changed during their upload, and how many saves in a row could not copy them.
+    rewritten: BTreeMap<String, u32>,
     /// Content that `last` no longer needs.
     dropped: Vec<(Instant, String)>,
     /// A newer generation has begun. It reads nothing more of this one.
@@ -103,7 +108,18 @@ impl Ends {
         }
     }
 
-    fn may_be_incomplete(&self, id: (u64, u64), written: SystemTime, was_open: bool) -> bool {
+    /// Whether a process that has succeeded got a signal from this worker before.
+    pub(crate) fn was_signalled(&self, rank: Rank) -> bool {
+        self.signalled.contains_key(&rank)
+    }
+
+    /// `id`: the device and inode of a file. `was_open`: when the folder was last looked at.
+    pub(crate) fn may_be_incomplete(
+        &self,
+        id: (u64, u64),
+        written: SystemTime,
+        was_open: bool,
+    ) -> bool {
         let is_cut_off =
             |died: &Signalled| died.open.rewritten.contains(&id) && written < died.when + DYING;
         let is_last = |killed: &SystemTime| written <= *killed && written + LAST_WRITES > *killed;
@@ -134,27 +150,51 @@ impl SavedFiles {
                 own => last = own?,
             }
         }
+        let mut visible = last.clone();
+        finished::remove_entries(&mut visible);
         for part in layout.parts.iter().filter(|part| part.is_folder()) {
-            let tree = if part.name.is_empty() { last.clone() } else { last.folder(&part.name) };
+            let tree =
+                if part.name.is_empty() { visible.clone() } else { visible.folder(&part.name) };
             tree.restore(store, &layout.root.join(&part.path), false).await?;
         }
         Ok(Self {
-            store: store.clone(),
-            command: command.clone(),
-            generation,
-            writer: writer.clone(),
-            layout: layout.clone(),
             notes: notes.clone(),
             last,
-            has_progressed: false,
             has_former: generation > Generation(1) || !base.entries.is_empty(),
             base,
+            ..Self::empty(store, task, writer, layout)
+        })
+    }
+
+    fn empty(store: &Store, task: &TaskId, writer: &Name, layout: &Layout) -> Self {
+        Self {
+            store: store.clone(),
+            command: task.workload.clone(),
+            generation: task.generation,
+            writer: writer.clone(),
+            layout: layout.clone(),
+            notes: Notes::default(),
+            last: Tree::default(),
+            has_progressed: false,
+            has_former: false,
+            base: Tree::default(),
             places: Places::default(),
             open: OpenFiles::default(),
             gone: BTreeSet::new(),
             dropped: Vec::new(),
+            rewritten: BTreeMap::new(),
             is_superseded: false,
-        })
+        }
+    }
+
+    /// The model, if an earlier generation has run the program to its end.
+    pub(crate) fn finished_model(&self) -> Option<Tree> {
+        finished::model(&self.base)
+    }
+
+    /// Changes what the next saves include.
+    pub(crate) fn set_layout(&mut self, layout: Layout) {
+        self.layout = layout;
     }
 
     /// Copies what is new to the store. `ends` is given when all processes of this host have ended.
@@ -167,8 +207,15 @@ impl SavedFiles {
             return Ok(());
         }
         let begun = SystemTime::now();
-        let Listing { tree: mut now, places, unread } =
+        let Listing { tree: mut now, mut places, unread } =
             Listing::of(&self.layout, view, &self.notes).await?;
+        let copies = match ends {
+            None => self.copy_rewritten(&mut now, &mut places).await,
+            Some(_) => None,
+        };
+        let is_copy = |path: &str| {
+            copies.as_ref().is_some_and(|it| places.locate(path).starts_with(it.path()))
+        };
         let last = &self.last.entries;
         // What cannot be read was not deleted.
         let is_unread = |path: &String| unread.iter().any(|top| Path::new(path).starts_with(top));
@@ -200,6 +247,7 @@ impl SavedFiles {
             let Ok(found) = fs::metadata(places.locate(path)) else { return true };
             let id = (found.dev(), found.ino());
             match ends {
+                None if is_copy(path) => false,
                 None => {
                     open.rewritten.contains(&id)
                         || (begun - SETTLED..SystemTime::now() + SETTLED).contains(written)
@@ -242,6 +290,9 @@ impl SavedFiles {
             });
         self.dropped.extend(unused.filter(|(_, key)| !known.contains(key.as_str())));
         self.take_back(&mut now, &sent);
+        for path in &sent {
+            self.rewritten.entry(path.clone()).or_default();
+        }
         incomplete.extend(sent);
         let links = self.links_to(&now, &incomplete);
         self.take_back(&mut now, &links);

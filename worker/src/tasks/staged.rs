@@ -161,26 +161,36 @@ impl Shared {
         }
     }
 
-    /// Uploads a shard, and tries for as long as the store's patience lasts. The error is one line.
+    /// Uploads a shard, and waits out an outage. After other errors it tries for as long as the store's patience lasts.
+    /// The error is one line.
     async fn upload(&self, step: Step, mut shard: PlacedShard) -> Result<(), String> {
         // The first failures must be in the log at once.
         let mut impatient = self.store.clone();
         impatient.patience = Duration::ZERO;
         let (step, mut failing) = (step.0, None);
+        let mut is_outage = false;
         let outcome = loop {
             let store = impatient.clone();
-            let outcome;
-            (shard, outcome) = off_runtime(move || async move {
+            let mut attempt = std::pin::pin!(off_runtime(move || async move {
                 let outcome = shard.write(&store).await;
                 (shard, outcome)
-            })
-            .await;
+            }));
+            let outcome;
+            (shard, outcome) = loop {
+                if is_outage {
+                    self.report(RankReport::waiting_for_store());
+                }
+                if let Ok(attempted) = timeout(RETRY_PAUSE, &mut attempt).await {
+                    break attempted;
+                }
+            };
             let Err(SaveError::Store(error)) = &outcome else { break outcome };
             let since: Instant = *failing.get_or_insert_with(|| {
                 self.say(format!("cannot store the checkpoint of step {step}, retrying: {error}"));
                 Instant::now()
             });
-            if since.elapsed() >= self.store.patience {
+            is_outage = error.is_outage() && !self.store.patience.is_zero();
+            if !is_outage && since.elapsed() >= self.store.patience {
                 break outcome;
             }
             tokio::time::sleep(RETRY_PAUSE).await;

@@ -4,7 +4,8 @@
 //! process, and the boot in which it was started. A rank gets its assignment only after its record
 //! is written, so no rank computes without one. A process is killed only if it certainly belongs to
 //! this worker: if both its id and its start time match, or, when the rank has ended and only its
-//! children remain, if they are in its process group and have its environment.
+//! children remain, if they are in its process group and have its environment. Descendants outside
+//! the group are recognised as `descendants.rs` describes.
 
 use std::fs;
 use std::path::Path;
@@ -20,13 +21,14 @@ use tracing::{info, warn};
 use crate::error::WorkerError;
 use crate::host::folder::Folder;
 use crate::host::procfs::{Stat, processes, variable};
+use crate::tasks::descendants::Descendants;
 
 /// How long to wait for the end of a killed process, which may be in a system call that hangs.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to look: the kernel reports only the end of a process's own children.
 const GONE_POLL: Duration = Duration::from_millis(10);
 /// Largest record.
-const RECORD_BYTES_MAX: u64 = 4 << 10;
+const RECORD_BYTES_MAX: u64 = 16 << 10;
 
 /// The record of a running rank.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,6 +38,9 @@ pub(crate) struct RankRecord {
     pid: i32,
     start_ticks: u64,
     boot_id: String,
+    /// Earlier releases did not record them.
+    #[serde(default)]
+    descendants: Descendants,
 }
 
 /// Whether a process is stopped by a signal or a debugger, so that it cannot do anything.
@@ -58,11 +63,11 @@ fn boot_id() -> String {
 
 impl RankRecord {
     /// The record of a child process that has not been waited for.
-    pub(crate) fn of(task: &TaskId, pid: u32) -> std::io::Result<Self> {
+    pub(crate) fn of(task: &TaskId, pid: u32, descendants: Descendants) -> std::io::Result<Self> {
         let missing = || std::io::Error::other(format!("/proc/{pid}/stat cannot be read"));
         let pid = i32::try_from(pid).map_err(|_| missing())?;
         let start_ticks = Stat::of(pid).ok_or_else(missing)?.start_ticks;
-        Ok(Self { task: task.clone(), pid, start_ticks, boot_id: boot_id() })
+        Ok(Self { task: task.clone(), pid, start_ticks, boot_id: boot_id(), descendants })
     }
 
     /// Writes it whole or not at all. It need not reach the disk, because no process outlives a crash of its host.
@@ -80,10 +85,12 @@ impl RankRecord {
         let leader = Stat::of(self.pid);
         let leader_is_ours = leader.as_ref().is_some_and(|p| p.start_ticks == self.start_ticks);
         let reused = leader.is_some() && !leader_is_ours;
-        members(self.pid.unsigned_abs())
-            .into_iter()
-            .filter(|pid| leader_is_ours || (!reused && self.has_environment(*pid)))
-            .collect()
+        let is_ours = |(pid, stat): &(i32, Stat)| {
+            let is_in_group = stat.group == self.pid
+                && (leader_is_ours || (!reused && self.has_environment(*pid)));
+            is_in_group || self.descendants.contains(*pid, stat)
+        };
+        processes().filter(is_ours).map(|(pid, _)| pid).collect()
     }
 
     /// Whether a process has inherited the rank's environment.

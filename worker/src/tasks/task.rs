@@ -10,6 +10,7 @@ mod orders;
 mod reports;
 mod screen;
 mod socket;
+mod store_wait;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -330,7 +331,8 @@ impl Task {
         let (folder, kill) = (shared.folders.folder(&id.workload), self.kill.clone());
         let (started, _warm) =
             warm::spawn(&shared.spawner, &shared.warm, launch, &folder, kill).await?;
-        let Started { pid, record, guard, control, stdout, stderr, ended } = started;
+        let Started { pid, record, guard, control, stdout, stderr, ended, descendants_killed } =
+            started;
         self.processes.get_or_init(|| guard.0.clone());
 
         self.record(record).await?;
@@ -401,11 +403,6 @@ impl Task {
         if !is_ours && !status.success() {
             shared.folders.after_failure(&id, signal, is_lost.then(|| self.now.generation()));
         }
-        // Also of a replica, if it has started a program of the user.
-        let cleaned = self.program.environment.contains_key(METRICS_FILE).then(|| {
-            let (folders, id) = (Arc::clone(&shared.folders), id.clone());
-            tokio::task::spawn_blocking(move || folders.kill_detached(&id))
-        });
         if listening && timeout(DRAIN_TIMEOUT, &mut reports).await.is_err() {
             reports.abort();
         }
@@ -436,9 +433,8 @@ impl Task {
             *damaged = link.staged.get().and_then(Staged::damaged);
         }
         self.leave_early(&cause, &capture.recorder);
-        if let Some(cleaned) = cleaned {
-            drop(cleaned.await);
-        }
+        // It can only fail if the thread that kills the descendants has panicked.
+        let _ = descendants_killed.await;
         has_ended.cancel();
         // It can only fail if this worker ends.
         let _ = meter.await;
@@ -480,7 +476,7 @@ impl Task {
         let mut exceeded = None;
         let kill = || async {
             if !is_ours {
-                before_signal(&shared.folders, &id, true).await;
+                before_signal(&shared.folders, &id, group, true).await;
             }
             group.kill();
         };
@@ -606,6 +602,7 @@ impl Task {
             is_controlled: control.is_socket(),
             input: input.clone(),
             limits,
+            owns_descendants: true,
         }
     }
 }

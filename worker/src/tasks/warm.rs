@@ -60,8 +60,10 @@ pub(crate) async fn spawn(
         return Ok((spawner.spawn(launch).await?, None));
     };
     let (task, limits) = (launch.task.clone(), launch.limits.clone());
-    let server =
-        servers.enter(&task, Recipe::new(spawner.clone(), &launch, plan, &folder.join("warm")));
+    // The copies of a server belong to their tasks, and outlive it.
+    let server_launch = Launch { owns_descendants: false, ..launch.clone() };
+    let server = servers
+        .enter(&task, Recipe::new(spawner.clone(), &server_launch, plan, &folder.join("warm")));
     let mut started = spawner.spawn(launch).await?;
     if let Some(ready) = server.ready() {
         let pid = started.pid.cast_signed();
@@ -79,7 +81,7 @@ pub(crate) async fn spawn(
         };
         // Without an answer, the process goes on cold.
         if let Some((mut peer, pid, start_ticks)) = forked
-            && let Ok(record) = RankRecord::of(&task, pid)
+            && let Ok(record) = RankRecord::of(&task, pid, started.guard.0.descendants.clone())
         {
             follow(&mut started, (pid, start_ticks), record, &limits)?;
             // If it has ended, its task ends as usual.

@@ -27,7 +27,7 @@ use super::jail::{Jail, User};
 pub(crate) struct Acting(Option<Arc<Threads>>);
 
 struct Threads {
-    user: u32,
+    jail: Jail,
     runtime: Handle,
     /// That of the worker.
     main: Handle,
@@ -35,8 +35,9 @@ struct Threads {
 }
 
 impl Acting {
-    pub(super) async fn start(jail: Jail) -> io::Result<Self> {
-        let (user, stop) = (jail.user.id, CancellationToken::new());
+    pub(crate) async fn start(jail: Jail) -> io::Result<Self> {
+        let entered = jail.clone();
+        let stop = CancellationToken::new();
         let ((tell, told), stopped) = (oneshot::channel(), stop.clone());
         // The runtime's further threads are started by this one, and inherit all that it has changed.
         std::thread::Builder::new().name("worker-user".into()).spawn(move || {
@@ -54,12 +55,17 @@ impl Acting {
         })?;
         let _stop = stop.drop_guard();
         let runtime = told.await.map_err(io::Error::other)??;
-        Ok(Self(Some(Arc::new(Threads { user, runtime, main: Handle::current(), _stop }))))
+        Ok(Self(Some(Arc::new(Threads { jail: entered, runtime, main: Handle::current(), _stop }))))
     }
 
     /// The number of the user, unless that is the worker's own.
     pub(crate) fn user(&self) -> Option<u32> {
-        self.0.as_ref().map(|threads| threads.user)
+        self.0.as_ref().map(|threads| threads.jail.user.id)
+    }
+
+    /// What [`Self::start`] needs to act as the same user again.
+    pub(crate) fn jail(&self) -> Option<Jail> {
+        self.0.as_ref().map(|threads| threads.jail.clone())
     }
 
     /// The store, for work that runs here.

@@ -230,6 +230,16 @@ pub enum RankReport {
     },
 }
 
+impl RankReport {
+    /// The `what` of [`Self::Busy`] that is reserved for waits for the store. Leaders of all releases can read and show it.
+    pub const BUSY_WITH_STORE: &str = "the store";
+
+    /// A task repeats this every second while it waits for the store. No deadline ends it meanwhile.
+    pub fn waiting_for_store() -> Self {
+        Self::Busy { what: Self::BUSY_WITH_STORE.to_owned() }
+    }
+}
+
 /// Why training ended before the last step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -97,6 +97,10 @@ impl Workload {
 impl Leader {
     /// Stops a workload that is overdue.
     pub(super) fn stop_at_limit(&mut self, draft: &mut Draft, workload: &Workload) {
+        if self.update_store_wait(draft, workload) || draft.has_writes() {
+            return;
+        }
+
         let now = self.now;
         // The clock stands still while ranks connect, and those of a program may never do so.
         let connects = workload.phase() == Phase::Starting

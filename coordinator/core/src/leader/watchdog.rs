@@ -12,17 +12,17 @@ use std::collections::BTreeSet;
 use api::ids::{Generation, Name, Rank};
 use api::job::{Recovery, Stragglers};
 use api::protocol::events::{JobEvent, StepMetrics};
-use api::protocol::session::ExitCause;
+use api::protocol::session::{ExitCause, RankReport};
 use api::queue::Cause;
 use api::records::{Moment, Phase, Wait};
 
 use super::Leader;
 use super::gang::{FailureReport, Gang};
 use super::goodput::record_moment;
-use super::index::Job;
+use super::index::{Job, Workload};
 use crate::decision::{Effect, Millis};
 use crate::draft::Draft;
-use crate::text::trains_with;
+use crate::text::{count, trains_with};
 
 /// A gang hangs after this many times the longest pause between two of its steps.
 const PAUSES: u64 = 10;
@@ -35,6 +35,8 @@ const ORDER_TIMES: u64 = 4;
 const BEATS_MIN: u64 = 3;
 /// A longer wait between two steps is shown as the reason of the job.
 const WORTH_TELLING_MS: u64 = 2_000;
+/// A wait for the store is over when no task has reported it for this time.
+const STORE_REPORT_VALID_MS: u64 = 15_000;
 /// How long the comparison of the flight logs may take before the gang restarts without it.
 const DIAGNOSIS_WAIT_MS: u64 = 15_000;
 /// A rank is slow if its microbatches take this many times the median of all ranks …
@@ -50,6 +52,8 @@ pub(super) struct Pace {
     beats: u64,
     /// What it does instead of steps, such as validation.
     busy: Option<String>,
+    /// When a task last reported that it waits for the store, unless a step has followed.
+    store_reported: Option<Millis>,
     /// Whether it was busy when the former generation ended.
     was_busy: bool,
     /// Whether the user has been told of the present pause.
@@ -77,6 +81,7 @@ struct Straggler {
 impl Pace {
     /// A step or a validation was reported.
     pub(super) fn beat(&mut self, now: Millis) {
+        self.store_reported = None;
         let was_busy = self.busy.take().is_some();
         if let Some(last) = self.last.replace(now).filter(|_| !was_busy) {
             self.longest_ms = self.longest_ms.max(now.since(last));
@@ -94,14 +99,22 @@ impl Pace {
 
     /// When the last step was reported, and when the flight logs were asked for.
     pub(super) fn times(&mut self) -> impl IntoIterator<Item = &mut Millis> {
-        self.last.iter_mut().chain(&mut self.asked)
+        self.last.iter_mut().chain(&mut self.asked).chain(&mut self.store_reported)
     }
 
     /// `what` has begun, which may take much longer than a step.
     pub(super) fn busy(&mut self, now: Millis, what: String) {
-        self.last = Some(now);
+        let is_store = what == RankReport::BUSY_WITH_STORE;
+        if !is_store || !self.waits_for_store(now) {
+            self.last = Some(now);
+        }
+        self.store_reported = is_store.then_some(now);
         self.asked = None;
         self.busy = Some(what);
+    }
+
+    fn waits_for_store(&self, now: Millis) -> bool {
+        self.store_reported.is_some_and(|reported| now.since(reported) < STORE_REPORT_VALID_MS)
     }
 
     /// What the next step has been waiting for, if it is more than a moment.
@@ -118,7 +131,7 @@ impl Pace {
 
     /// If the gang hangs: for how long it has reported nothing.
     fn hangs(&self, now: Millis, min_ms: u64) -> Option<u64> {
-        let silent = now.since(self.last?);
+        let silent = now.since(self.last.max(self.store_reported)?);
         // At first and under a new leader the pauses are not known.
         let limit = match self.busy.is_some() || self.beats < BEATS_MIN {
             true => min_ms.saturating_mul(BUSY_TIMES),
@@ -229,6 +242,38 @@ impl Leader {
         }
         self.change(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
         true
+    }
+
+    /// Whether a task of the workload waits for the store. It may hold the only copy of its results, so no time limit
+    /// applies meanwhile. The wait becomes the workload's reason.
+    pub(super) fn update_store_wait(&mut self, draft: &mut Draft, workload: &Workload) -> bool {
+        let now = self.now;
+        let gang = self.gangs.get_mut(&workload.id).filter(|_| workload.phase().is_active());
+        let Some(gang) = gang.filter(|gang| gang.pace.store_reported.is_some()) else {
+            return false;
+        };
+
+        let is_waiting = gang.pace.waits_for_store(now);
+        let is_stopping = workload.phase() == Phase::Stopping;
+        if is_stopping && is_waiting {
+            gang.ending_since = Some(now);
+        }
+
+        // `show_wait` speaks for ranks, and a failure matters more than the wait.
+        let sets_reason = is_stopping || workload.job().is_none() && gang.ending_since.is_none();
+        if sets_reason && is_waiting != workload.status.wait.is_some() {
+            let reason = match (is_waiting, is_stopping) {
+                (true, _) => format!("waiting for {}", RankReport::BUSY_WITH_STORE),
+                (false, true) => workload.last_work().to_string(),
+                (false, false) => count(workload.gang().len(), "process"),
+            };
+            self.change(draft, workload, |status| {
+                status.wait =
+                    is_waiting.then(|| Wait { cause: Cause::Soon, reason: reason.clone() });
+                status.reason = reason;
+            });
+        }
+        is_waiting
     }
 
     fn report_straggler(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {

@@ -4,7 +4,7 @@ use std::fs;
 
 use checkpoint::{SaveError, Saver};
 use store::keys::{MODEL_ARCHIVE, MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{StoreError, copy_file_to_store, with_retries};
+use store::{StoreError, copy_file_to_store, retry};
 
 use crate::channels::scratch;
 use crate::error::TrainError;
@@ -18,7 +18,7 @@ pub(super) fn write(saver: &Saver, key: &str, json: &[u8]) -> Result<(), TrainEr
     let (files, archive) = (folder.path().join("files"), folder.path().join(MODEL_ARCHIVE));
     let weights = format!("{key}/{MODEL_WEIGHTS}");
     let weights =
-        runtime.block_on(with_retries(|| store.get(&weights))).map_err(SaveError::from)?;
+        runtime.block_on(retry(store.patience, || store.get(&weights))).map_err(SaveError::from)?;
     fs::create_dir(&files).map_err(failed)?;
     fs::write(files.join(MODEL_WEIGHTS), &weights).map_err(failed)?;
     fs::write(files.join(MODEL_DESCRIPTOR), json).map_err(failed)?;

@@ -36,11 +36,15 @@ pub(crate) async fn free_deleted(
     for round in 0_u64.. {
         for (id, age) in folders.unused() {
             let is_due = age < RECENT || round % ROUNDS == 0;
-            let fate = if is_due { ask(&mut leader, &token, &id).await } else { Fate::Open };
-            if fate != Fate::Open {
+            if !is_due {
+                continue;
+            }
+            let found = look_up(&mut leader, &token, &id).await;
+            let is_deleted = matches!(found, Lookup::Deleted);
+            if is_deleted || matches!(found, Lookup::Found(status) if status.phase.is_terminal()) {
                 ended(&id);
             }
-            if fate == Fate::Deleted {
+            if is_deleted {
                 let folders = Arc::clone(&folders);
                 drop(tokio::task::spawn_blocking(move || folders.forget(&id)).await);
             }
@@ -49,20 +53,32 @@ pub(crate) async fn free_deleted(
     }
 }
 
-#[derive(PartialEq, Eq)]
-enum Fate {
-    /// It goes on, or the leader has not answered.
-    Open,
-    Ended,
+/// What the leader says about a workload.
+pub(super) enum Lookup {
+    Unanswered,
+    Found(Status),
     Deleted,
 }
 
-async fn ask(leader: &mut ClusterClient<Channel>, token: &Secret, id: &Name) -> Fate {
+/// The part of a workload's status that every worker may read.
+#[derive(Deserialize)]
+pub(super) struct Status {
+    pub(super) phase: Phase,
+    /// Leaders of earlier releases may leave it out.
+    #[serde(default)]
+    pub(super) submitted_ms: u64,
+}
+
+pub(super) async fn look_up(
+    leader: &mut ClusterClient<Channel>,
+    token: &Secret,
+    id: &Name,
+) -> Lookup {
     for kind in [KIND_COMMAND, KIND_REPLICAS] {
         let command = Command::Get { kind: kind.to_owned(), id: format!("@{id}") };
         let (Ok(request_id), Ok(command_json)) = (random_hex::<16>(), serde_json::to_vec(&command))
         else {
-            return Fate::Open;
+            return Lookup::Unanswered;
         };
         let mut request = Request::new(ExecuteRequest { request_id, command_json, user: None });
         if let Some(token) = token_metadata(token) {
@@ -70,14 +86,14 @@ async fn ask(leader: &mut ClusterClient<Channel>, token: &Secret, id: &Name) -> 
         }
         match leader.execute(request).await {
             Err(status) if status.code() == Code::NotFound => {}
-            Ok(reply) if has_ended(&reply.get_ref().json) => return Fate::Ended,
-            _ => return Fate::Open,
+            Err(_) => return Lookup::Unanswered,
+            Ok(reply) => {
+                let listed: Value =
+                    serde_json::from_slice(&reply.get_ref().json).unwrap_or_default();
+                let status = Status::deserialize(&listed["record"]["status"]);
+                return status.map_or(Lookup::Unanswered, Lookup::Found);
+            }
         }
     }
-    Fate::Deleted
-}
-
-fn has_ended(listed: &[u8]) -> bool {
-    let listed: Value = serde_json::from_slice(listed).unwrap_or_default();
-    Phase::deserialize(&listed["record"]["status"]["phase"]).is_ok_and(Phase::is_terminal)
+    Lookup::Deleted
 }

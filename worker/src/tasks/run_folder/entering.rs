@@ -11,7 +11,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::{Counted, FolderUse, HostRun, Layout, Notes, RunFolders, View};
-use crate::host::procfs::ticks_before_now;
 use crate::tenant::acting::Acting;
 
 /// How much later than another process of its generation a process may start.
@@ -58,7 +57,7 @@ impl RunFolders {
             let run = Arc::new(HostRun {
                 layout: own.cloned().unwrap_or_else(|| self.of_host(task)),
                 generation,
-                start_ticks: ticks_before_now(),
+                backlog: Default::default(),
                 source,
                 is_ready: OnceCell::new(),
                 files: Default::default(),
@@ -98,8 +97,9 @@ impl RunFolders {
             key,
             run,
             is_joining,
-            is_patient: false,
+            is_app: false,
             is_kept: false,
+            stop_requested: Arc::default(),
             _viewing,
         }
     }

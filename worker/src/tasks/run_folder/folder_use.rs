@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use api::protocol::events::ModelFact;
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use super::backlog::is_store_error;
 use super::layout::{Layout, Owner, Part};
 use super::listing::Listing;
 use super::{
@@ -22,15 +24,12 @@ use super::{
 };
 use crate::exec::container::delete_changes;
 use crate::exec::{OPT_ML, OptMl, StoredData, keep_requirements};
-use crate::paths::first_names;
 use crate::tasks::saved_files::{Ends, SavedFiles};
 
 /// How often new files are looked for.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Pause before the next attempt while the store is down.
 const RETRY: Duration = Duration::from_secs(2);
-/// Attempts to save what a process left. Each is repeated for as long as the store's patience lasts.
-const LAST_ATTEMPTS: u32 = 2;
 
 impl RunFolders {
     /// The generation in which the processes of a command last started together, and their files are stored. While the
@@ -48,11 +47,10 @@ impl RunFolders {
         if let Some(generation) = here {
             return Ok(generation);
         }
-        let mut patience = Patience::new("find the files of a command", u32::MAX);
         let trees = loop {
             match self.stores.of(task).list(&keys::files_trees(command)).await {
                 Ok(trees) => break trees,
-                Err(error) => patience.wait(error).await?,
+                Err(error) => pause_or_fail("find the files of a command", error).await?,
             }
         };
         // Each such generation writes a tree before its processes start, except for the first.
@@ -68,7 +66,9 @@ impl HostRun {
         view: Option<Arc<View>>,
         ends: Option<&Ends>,
     ) -> Result<(), StoreError> {
+        lock(&self.backlog.unsaved_since).get_or_insert_with(Instant::now);
         let saved = files.save(view, ends).await;
+        lock(&self.backlog.unsaved_since).take_if(|_| saved.is_ok());
         if std::mem::take(&mut files.has_progressed) {
             self.progress.send_replace(());
         }
@@ -94,6 +94,19 @@ impl FolderUse {
         source: Option<&SourceId>,
         checkpoints: Option<&SourceId>,
     ) -> Result<(), StoreError> {
+        // Restoring the folders would delete what an earlier generation has not stored yet.
+        let begun = Instant::now();
+        while self.folders.pending.is_queued(&self.task.workload) {
+            if begun.elapsed() >= self.store.patience.max(2 * RETRY)
+                && let Some(refusal) = self.folders.pending.refusal(&self.task.workload)
+            {
+                return Err(refusal);
+            }
+            self.run.backlog.is_restore_delayed.store(true, Ordering::Relaxed);
+            tokio::time::sleep(RETRY).await;
+        }
+        self.run.backlog.is_stored.store(false, Ordering::SeqCst);
+
         let folders = Arc::clone(&self.folders);
         // It cannot fail.
         let _ = tokio::task::spawn_blocking(move || folders.remove_old()).await;
@@ -138,7 +151,7 @@ impl FolderUse {
     }
 
     /// The name under which the files are stored.
-    fn writer(&self) -> Name {
+    pub(super) fn writer(&self) -> Name {
         let own = self.key.2.and_then(|_| instance(&self.task, self.is_joining).parse().ok());
         own.unwrap_or_else(|| self.folders.worker.clone())
     }
@@ -150,13 +163,7 @@ impl FolderUse {
     ) -> Result<SavedFiles, StoreError> {
         let HostRun { layout, notes, generation, .. } = &*self.run;
         let task = &TaskId { generation: *generation, ..self.task.clone() };
-        if has_model(layout) {
-            notes.add(
-                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
-                 in CLUSTER_CHECKPOINT_DIR"
-                    .into(),
-            );
-        }
+        let had_model = layout.has_model();
         let own = layout.clone();
         let cleared = blocking(move || own.clear());
         cleared.await.map_err(|error| StoreError::host(&layout.root, &error))?;
@@ -164,19 +171,17 @@ impl FolderUse {
         let fetch = || async {
             let Some(source) = source else { return Ok(()) };
             let folder = self.folders.source(&task.workload);
-            let mut patience = Patience::new("fetch the folder of a command", u32::MAX);
             while let Err(error) = restore_source(store, source, &folder).await {
-                patience.wait(error).await?;
+                self.pause_restore(error).await?;
             }
             Ok::<_, StoreError>(())
         };
         self.run.source.get_or_try_init(fetch).await?;
         let writer = self.writer();
-        let mut patience = Patience::new("restore the files of a command", u32::MAX);
         while unsaved::marker(&layout.root).exists()
             && let Err(error) = unsaved::set_aside(store, task, layout).await
         {
-            patience.wait(error).await?;
+            self.pause_restore(error).await?;
         }
         let files = loop {
             match SavedFiles::restore(
@@ -191,9 +196,21 @@ impl FolderUse {
             .await
             {
                 Ok(files) => break files,
-                Err(error) => patience.wait(error).await?,
+                Err(error) => self.pause_restore(error).await?,
             }
         };
+        if let Some(model) = files.finished_model().filter(|_| !self.is_joining) {
+            while let Err(error) = model.restore(store, &layout.model(), true).await {
+                self.pause_restore(error).await?;
+            }
+            self.run.backlog.was_finished.store(true, Ordering::Relaxed);
+        } else if had_model {
+            notes.add(
+                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
+                 in CLUSTER_CHECKPOINT_DIR"
+                    .into(),
+            );
+        }
         for folder in [layout.checkpoints(), layout.output(), layout.model()] {
             if !folder.is_dir() {
                 // It may be a link to what only another host has.
@@ -201,10 +218,33 @@ impl FolderUse {
                 fs::create_dir_all(&folder).map_err(|error| StoreError::host(&folder, &error))?;
             }
         }
-        if self.is_patient && layout.owner == Owner::Host {
+        if self.is_app && layout.owner == Owner::Host {
             unsaved::begin(task, layout, notes)?;
         }
         Ok(files)
+    }
+
+    async fn pause_restore(&self, error: StoreError) -> Result<(), StoreError> {
+        self.run.backlog.is_restore_delayed.store(true, Ordering::Relaxed);
+        pause_or_fail("restore the files of a command", error).await
+    }
+
+    /// Waits before the next attempt at the last save, which began at `begun`. Returns the error to give up.
+    async fn pause_last_save(&self, error: StoreError, begun: Instant) -> Result<(), StoreError> {
+        let may_wait = !self.stop_requested.load(Ordering::Relaxed);
+        let tries_again = match &error {
+            StoreError::Unavailable { .. } => true,
+            StoreError::Full { .. } => may_wait || self.is_app,
+            other => may_wait && is_store_error(other) && begun.elapsed() < self.store.patience,
+        };
+        if !tries_again {
+            return Err(error);
+        }
+
+        warn!(task = %self.task, %error, "waiting for the store to take the results of a command");
+        self.run.notes.add(cannot_save(&error));
+        tokio::time::sleep(RETRY).await;
+        Ok(())
     }
 
     /// The process has ended; `ending` is absent for a spare. If only spares are left, returns when everything in the folders
@@ -273,6 +313,8 @@ impl FolderUse {
         let mut ends =
             Some(std::mem::take(&mut *lock(&run.ends))).filter(|_| has_failed).unwrap_or_default();
         ends.has_failed = has_failed;
+        let ends = Arc::new(ends);
+        *lock(&run.backlog.last_ends) = Arc::clone(&ends);
         let view = views.iter().find_map(|(_, view)| view.clone());
         let model_of = worst.filter(|(_, outcome)| match outcome {
             Outcome::Terminated => run.layout.owner == Owner::Library,
@@ -286,10 +328,15 @@ impl FolderUse {
         };
         if let Err(error) = &saved {
             run.notes.add(format!("the last files are not saved: {error}"));
+            // Tidying would delete results that are uploaded later.
+            if is_store_error(error) {
+                return saved;
+            }
         }
+        run.backlog.is_stored.store(true, Ordering::SeqCst);
         if model_of.is_none()
             && ending.is_some_and(|it| it.is_replaceable)
-            && has_model(&run.layout)
+            && run.layout.has_model()
         {
             run.notes.add(
                 "no rank is left on this host, so what it has in CLUSTER_MODEL_DIR may be lost: write the model \
@@ -313,15 +360,15 @@ impl FolderUse {
                     .into(),
             );
         }
-        let dropped = Vec::from_iter(changes.iter().flat_map(|folder| OptMl::dropped(folder)));
-        if let Some(names) = first_names(&dropped) {
-            run.notes.add(format!(
-                "what this job has written to {names} ends with it, as on SageMaker: results belong in {OPT_ML}"
-            ));
-        }
+        let runs = folders.root();
+        let notes = run.notes.clone();
         let cleaned = blocking(move || {
             // This ends the mounts of the processes.
             drop(views);
+            changes
+                .iter()
+                .filter_map(|folder| OptMl::keep_dropped(folder, &runs))
+                .for_each(|line| notes.add(line));
             changes.iter().try_for_each(|folder| delete_changes(folder))?;
             match layout.owner {
                 Owner::Host => return Ok(()),
@@ -347,10 +394,9 @@ impl FolderUse {
         model_of: Option<Generation>,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
-        let attempts = if self.is_patient { u32::MAX } else { LAST_ATTEMPTS };
-        let mut patience = Patience::new("save the files of a command", attempts);
+        let begun = Instant::now();
         while let Err(error) = self.run.save(files, view.clone(), Some(ends)).await {
-            patience.wait(error).await?;
+            self.pause_last_save(error, begun).await?;
         }
         for path in self.run.layout.misplaced() {
             let path = Path::new(OPT_ML).join(path);
@@ -358,16 +404,27 @@ impl FolderUse {
                 format!("`{}` is not saved: write it to {OPT_ML}/output/data", path.display());
             self.run.notes.add(text);
         }
-        let Some((model, generation)) = self.run.layout.of_model().zip(model_of) else {
-            return Ok(None);
-        };
-        let mut patience = Patience::new("save a model", LAST_ATTEMPTS);
-        loop {
-            match self.save_model(&model, generation, view.clone(), requirements).await {
-                Ok(model) => return Ok(model),
-                Err(error) => patience.wait(error).await?,
+
+        let mut fact = None;
+        if let Some((model, generation)) = self.run.layout.of_model().zip(model_of) {
+            fact = loop {
+                match self.save_model(&model, generation, view.clone(), requirements).await {
+                    Ok(fact) => break fact,
+                    Err(error) => self.pause_last_save(error, begun).await?,
+                }
+            };
+        }
+
+        // After a stop during the wait, the leader does not take this end for a success. The next generation makes up for that.
+        if self.stop_requested.load(Ordering::Relaxed)
+            && self.run.backlog.record.lock().await.is_some()
+        {
+            files.set_layout(self.layout_with_finished());
+            while let Err(error) = self.run.save(files, view.clone(), Some(ends)).await {
+                self.pause_last_save(error, begun).await?;
             }
         }
+        Ok(fact)
     }
 
     /// Saves what these folders add to the model. `None`: nothing. `requirements`: the packages with which it is served.
@@ -441,37 +498,18 @@ impl FolderUse {
     }
 }
 
-/// Whether the folder of the model has something that only a success would save.
-fn has_model(layout: &Layout) -> bool {
-    let has_files = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
-    has_files && layout.of_model().is_some()
-}
-
 /// What the log of a process says about a save that has failed. An outage gets one line, whatever the files are.
 fn cannot_save(error: &StoreError) -> String {
     let why = if error.is_retryable() { "the store is down".into() } else { error.to_string() };
     format!("the newest files are not saved yet: {why}")
 }
 
-/// Attempts at something that fails while the store is down.
-struct Patience {
-    what: &'static str,
-    left: u32,
-}
-
-impl Patience {
-    fn new(what: &'static str, attempts: u32) -> Self {
-        Self { what, left: attempts }
+/// Waits before the next attempt. Returns the error if another one is of no use.
+async fn pause_or_fail(what: &str, error: StoreError) -> Result<(), StoreError> {
+    if !error.is_retryable() {
+        return Err(error);
     }
-
-    /// Waits before the next attempt. Returns the error if another one is of no use.
-    async fn wait(&mut self, error: StoreError) -> Result<(), StoreError> {
-        self.left -= 1;
-        if self.left == 0 || !error.is_retryable() {
-            return Err(error);
-        }
-        warn!(%error, "cannot {} yet", self.what);
-        tokio::time::sleep(RETRY).await;
-        Ok(())
-    }
+    warn!(%error, "cannot {what} yet");
+    tokio::time::sleep(RETRY).await;
+    Ok(())
 }

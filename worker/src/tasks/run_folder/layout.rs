@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use api::spec::command::CommandSpec;
+use serde::{Deserialize, Serialize};
 use store::{EXIT_MESSAGE, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
 
 use crate::exec::container::delete_changes;
@@ -19,7 +20,7 @@ const OUTPUT_DATA: &str = "output/data";
 /// The folders of all processes of a command on this host, or those of one instance of SageMaker.
 ///
 /// They are ordinary folders and no mount points, so a program can delete, rename and replace them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Layout {
     /// Contains all of them. An instance sees it as `/opt/ml`.
     pub(crate) root: PathBuf,
@@ -29,7 +30,7 @@ pub(crate) struct Layout {
 }
 
 /// Whose folders they are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Owner {
     /// All processes of a command on this host.
     Host,
@@ -42,7 +43,7 @@ pub(crate) enum Owner {
 }
 
 /// A folder that is saved, or the file with the exit message.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Part {
     /// Its path in the tree. Empty: it is the whole tree.
     pub(crate) name: String,
@@ -115,6 +116,12 @@ impl Layout {
     pub(crate) fn of_model(&self) -> Option<Self> {
         let parts = vec![Part::new("", MODEL)];
         (self.owner != Owner::JobInstance).then(|| Self { parts, ..self.clone() })
+    }
+
+    /// Whether the folder of the model has something that only a success would save.
+    pub(crate) fn has_model(&self) -> bool {
+        let has_files = fs::read_dir(self.model()).is_ok_and(|mut all| all.next().is_some());
+        has_files && self.of_model().is_some()
     }
 
     /// What an instance has written beside the folder for its output, by paths below the root.

@@ -44,6 +44,10 @@ pub(crate) struct Places {
 }
 
 impl Places {
+    pub(crate) fn set(&mut self, name: String, path: PathBuf) {
+        self.paths.insert(name, path);
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<&PathBuf> {
         self.paths.get(name)
     }

@@ -13,9 +13,11 @@ use super::Task;
 use super::exit::{clip, not_started};
 use super::handle::Now;
 use super::link::Link;
+use super::store_wait::StoreWait;
 use crate::output::capture::Capture;
 use crate::output::metrics::Recorder;
 use crate::tasks::program::Program;
+use crate::tasks::run_folder::finished::FinishedRank;
 use crate::tasks::run_folder::{Ending, Outcome, Role, blocking};
 
 impl Task {
@@ -49,7 +51,14 @@ impl Task {
         let mut folders =
             shared.folders.enter(&id, role, self.program.layout.as_ref(), self.acting.clone());
         folders.is_kept = serving.as_ref().is_some_and(|serving| serving.is_kept);
-        folders.is_patient = self.program.app.is_some();
+        folders.is_app = self.program.app.is_some();
+        folders.stop_requested = now.stop_requested.clone();
+        let store_wait = StoreWait {
+            task: id.clone(),
+            now: now.clone(),
+            shared: shared.clone(),
+            folders: folders.clone(),
+        };
         let progress = folders.progress();
         let _following = link.clone().map(|link| {
             let mut progress = progress.clone();
@@ -63,6 +72,7 @@ impl Task {
         let prepared = tokio::select! {
             prepared = folders.prepare(source.as_ref(), checkpoints.as_ref()) => prepared.map(|()| None),
             cause = &mut killed => Ok(Some(cause)),
+            never = store_wait.while_preparing() => match never {},
         };
         let (notes, own, mut working) = (folders.notes(), self.program.working.take(), None);
         let ended = match prepared {
@@ -71,7 +81,12 @@ impl Task {
                 match blocking(move || own.map(|own| own.begin(&notes)).transpose()).await {
                     Ok(begun) => {
                         working = begun;
-                        self.run_process(log).await
+                        match folders.was_finished() {
+                            true => Ok(self.skip_process(log).await),
+                            false => {
+                                store_wait.while_running(Box::pin(self.run_process(log))).await
+                            }
+                        }
                     }
                     Err(error) => Err(error),
                 }
@@ -81,13 +96,15 @@ impl Task {
         };
         let cause = ended.unwrap_or_else(not_started);
         let ending = ending(&cause, &now, link.as_ref());
-        let left = folders.leave(ending, requirements.as_deref()).await;
-        // The leader must know of the last checkpoint before the exit.
-        if let Some(link) = link.filter(|_| progress.has_changed().unwrap_or(false)) {
-            link.progressed();
+        if ending.is_some_and(|ending| ending.outcome == Outcome::Succeeded) {
+            folders.note_success(FinishedRank {
+                generation: now.generation(),
+                rank: now.subject().rank,
+                world_size: now.world_size(),
+            });
         }
-        // Only now, because what it has saved may link to its working folder.
-        let merged = blocking(move || working.map_or(Ok(()), |working| working.end(&notes))).await;
+
+        // The metrics come first, because the worker may end while the files wait for the store.
         let metrics = log.as_ref().map(|log| log.recorder.last_values()).unwrap_or_default();
         let report = |report| {
             if !now.has_left() {
@@ -97,6 +114,22 @@ impl Task {
         if !metrics.is_empty() {
             report(RankReport::Measured { metrics: metrics.clone() });
         }
+
+        let last_save = Box::pin(folders.leave(ending, requirements.as_deref()));
+        let left = store_wait.while_saving(last_save, log).await;
+        let is_queued = match &left {
+            Ok(_) => false,
+            Err(error) => store_wait.folders.queue_unsaved(error).await,
+        };
+        // The leader must know of the last checkpoint before the exit.
+        if let Some(link) = link.filter(|_| progress.has_changed().unwrap_or(false)) {
+            link.progressed();
+        }
+        if let Some(working) = &mut working {
+            working.set_result(metrics.clone(), cause == ExitCause::Completed);
+        }
+        // Only now, because what it has saved may link to its working folder.
+        let merged = blocking(move || working.map_or(Ok(()), |working| working.end(&notes))).await;
         if let (Err(error), ExitCause::Completed) = (merged, &cause) {
             let message = clip(&error.to_string());
             return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged: None });
@@ -109,12 +142,42 @@ impl Task {
                 report(RankReport::Finished(ModelFact { metrics, program, ..model }));
             }
             Err(error) if cause == ExitCause::Completed => {
-                let message = clip(&format!("cannot save its results: {error}"));
-                return Ok(ExitCause::Code { code: 1, message, retryable: true, damaged: None });
+                let advice = match is_queued {
+                    true => "; its worker keeps them: repair the store, then use `cluster resume`",
+                    false => "",
+                };
+                let message = clip(&format!("cannot save its results: {error}{advice}"));
+                // A retry on another host would supersede the results that this one keeps.
+                return Ok(ExitCause::Code {
+                    code: 1,
+                    message,
+                    retryable: !is_queued,
+                    damaged: None,
+                });
             }
-            Err(error) => warn!(task = %id, %error, "the last files of a command are lost"),
+            Err(error) => {
+                warn!(task = %id, %error, is_queued, "the last files of a command are not saved")
+            }
         }
         Ok(cause)
+    }
+
+    /// Takes the place of a program that an earlier generation has run to its end.
+    async fn skip_process(self, log: &mut Option<Capture>) -> ExitCause {
+        let Self { id, shared, .. } = self;
+        let recorder = Recorder::new(id.clone(), shared.spooler.clone(), shared.ledger.clone());
+        shared.archive.follow(&id, recorder.clone()).await;
+
+        let mut capture =
+            Capture::new(id.clone(), shared.ledger.clone(), shared.spooler.clone(), None, recorder);
+        capture.notes = shared.folders.notes(&id);
+        capture.note(
+            "cluster: the program had finished, so its results are used and it does not run again"
+                .into(),
+        );
+        capture.recorder.finish().await;
+        *log = Some(capture);
+        ExitCause::Completed
     }
 
     /// The process has ended. If it has failed, the other ranks must not wait until its files, its output and its checkpoint

@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::diagnosis::stacks::StackDump;
 use api::protocol::session::{RankOrder, Regroup};
 use api::{Generation, Name, Rank};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::output::flight::FlightKeeper;
@@ -38,6 +38,10 @@ pub(super) struct Now {
     pub(super) is_rank: AtomicBool,
     /// The process has ended and the leader was told, but what it has left is still being saved.
     pub(super) has_left: AtomicBool,
+    /// It has been ordered to stop or was killed, perhaps after the end of its process.
+    pub(super) stop_requested: Arc<AtomicBool>,
+    /// Notified whenever its process reports that it waits for the store.
+    pub(super) waits_for_store: Notify,
     /// Where it sends its stacks.
     pub(super) stacks: Answer,
 }
@@ -101,6 +105,8 @@ impl TaskHandle {
             is_spare: Arc::new(AtomicBool::new(program.is_spare)),
             is_rank: AtomicBool::new(program.control.is_rank()),
             has_left: AtomicBool::new(false),
+            stop_requested: Arc::default(),
+            waits_for_store: Notify::new(),
             pid: AtomicU32::new(0),
             generation: AtomicU64::new(program.generation.0),
             rank: AtomicU32::new(program.rank.0),
@@ -122,6 +128,9 @@ impl TaskHandle {
         self.now.rank.store(place.rank.0, Ordering::Relaxed);
         self.now.world_size.store(place.world_size, Ordering::Relaxed);
         self.now.is_spare.store(false, Ordering::Relaxed);
+        self.now
+            .stop_requested
+            .store(self.is_dying() || self.sent_away.get().is_some(), Ordering::Relaxed);
     }
 
     /// Whether it belongs to an earlier generation than this one.
@@ -199,14 +208,23 @@ impl TaskHandle {
 
     /// Kills it. The first reason counts.
     pub(crate) fn kill(&self, reason: &str) {
+        self.now.stop_requested.store(true, Ordering::Relaxed);
         kill(&self.kill, reason);
     }
 
     /// Kills it if it still runs after `limit` and, if given, still belongs to generation `of`.
+    ///
+    /// With `of`, the host stays, so the time starts again while the process waits for the store.
     fn kill_later(&self, limit: Duration, of: Option<Generation>) {
+        self.now.stop_requested.store(true, Ordering::Relaxed);
         let (sender, now) = (self.kill.clone(), Arc::clone(&self.now));
         tokio::spawn(async move {
-            let stays = timeout(limit, sender.closed()).await.is_err();
+            let stays = loop {
+                tokio::select! {
+                    ended = timeout(limit, sender.closed()) => break ended.is_err(),
+                    () = now.waits_for_store.notified(), if of.is_some() => {}
+                }
+            };
             if stays && of.is_none_or(|of| now.generation() == of) {
                 kill(&sender, OVERSTAYED);
             }

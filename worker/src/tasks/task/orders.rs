@@ -101,7 +101,7 @@ impl ProgramOrders {
                 order => {
                     if matches!(order, RankOrder::Stop { .. }) && !was_signalled {
                         was_signalled = true;
-                        before_signal(&self.folders, &self.task, false).await;
+                        before_signal(&self.folders, &self.task, &self.group, false).await;
                         self.group.terminate();
                     }
                     missed.retain(|other| discriminant(other) != discriminant(&order));
@@ -136,8 +136,15 @@ impl ProgramOrders {
 }
 
 /// Notes which files the process has open. This takes some milliseconds.
-pub(super) async fn before_signal(folders: &Arc<RunFolders>, task: &TaskId, is_kill: bool) {
+pub(super) async fn before_signal(
+    folders: &Arc<RunFolders>,
+    task: &TaskId,
+    group: &Group,
+    is_kill: bool,
+) {
     let (folders, task) = (Arc::clone(folders), task.clone());
-    let noted = tokio::task::spawn_blocking(move || folders.before_signal(&task, is_kill));
+    let descendants = group.descendants.clone();
+    let noted =
+        tokio::task::spawn_blocking(move || folders.before_signal(&task, &descendants, is_kill));
     drop(noted.await);
 }

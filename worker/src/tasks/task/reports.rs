@@ -89,6 +89,9 @@ impl Reader {
                     self.ledger.report_once(&self.id, line);
                 }
                 line => {
+                    if line.report == RankReport::waiting_for_store() {
+                        self.now.waits_for_store.notify_waiters();
+                    }
                     if let RankReport::Failed { message, retryable, damaged, .. } = &line.report {
                         let (message, retryable) = (message.clone(), *retryable);
                         let failed = Failed { message, retryable, damaged: *damaged };

@@ -71,6 +71,10 @@ impl Screen {
             }
             RankReport::Busy { what } => {
                 *what = clip(what);
+                // A program must not suspend its own time limits.
+                if what == RankReport::BUSY_WITH_STORE {
+                    what.push_str(" (says the program)");
+                }
                 return Ok(true);
             }
             RankReport::Warning { text } => {

@@ -1,0 +1,107 @@
+//! Finds and kills all processes that descend from a task, without root and without control groups.
+//!
+//! A descendant can leave its process group, lose its parent and clear its environment, but it keeps its resource limits.
+//! So each task gets a random *tag* as its `RLIMIT_LOCKS`, a limit that Linux does not enforce and that everybody can read in
+//! `/proc`. The tag needs no supervising process, so the next worker finds the descendants whatever was killed.
+//!
+//! If a task runs a worker itself, the hard limit stays the tag of the outer task, and the soft limit is that of the inner one.
+
+#![allow(unsafe_code, reason = "the tag must be set between `fork` and `exec`")]
+
+use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, io};
+
+use api::random::random_u64;
+use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+use crate::host::procfs::{Stat, processes, ticks_before_now, variable};
+use crate::tasks::run_folder::view::METRICS_FILE;
+
+/// Tags are far above any limit that an administrator sets, and fit into a signed number.
+const TAG_MIN: u64 = 1 << 48;
+const TAG_MAX: u64 = 1 << 62;
+/// How often to look for processes that are left, and the longest pause after a look.
+const KILL_ROUNDS: u64 = 100;
+const KILL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Recognises the processes of one task. The default recognises none.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Descendants {
+    /// `None`: the worker's own limit leaves no room for a tag.
+    tag: Option<u64>,
+    /// The task's metrics file. Its variable gives away a process whose limits were reset.
+    metrics_file: Option<String>,
+    /// Older processes need no closer look.
+    start_ticks: u64,
+}
+
+impl Descendants {
+    /// Tags the process that `command` will start with these variables.
+    pub(crate) fn track(
+        command: &mut Command,
+        environment: &BTreeMap<String, String>,
+    ) -> io::Result<Self> {
+        let (_, own_limit) = getrlimit(Resource::RLIMIT_LOCKS)?;
+        let lowest = own_limit.min(TAG_MAX) / 2;
+        let random = random_u64().map_err(io::Error::other)?;
+        let tag = (lowest >= TAG_MIN).then(|| lowest + random % lowest);
+
+        if let Some(tag) = tag {
+            let hard_limit = if own_limit == RLIM_INFINITY { tag } else { own_limit };
+            let set_tag = move || {
+                // A sandbox may refuse this, and the task must run anyway.
+                let _ = setrlimit(Resource::RLIMIT_LOCKS, tag, hard_limit);
+                Ok(())
+            };
+            // SAFETY: the closure only makes a system call. It allocates nothing and takes no lock.
+            unsafe { command.pre_exec(set_tag) };
+        }
+
+        let metrics_file = environment.get(METRICS_FILE).cloned();
+        Ok(Self { tag, metrics_file, start_ticks: ticks_before_now() })
+    }
+
+    pub(crate) fn contains(&self, pid: i32, stat: &Stat) -> bool {
+        // A task may have started this worker, for example from a notebook's terminal.
+        if stat.start_ticks < self.start_ticks || pid.cast_unsigned() == std::process::id() {
+            return false;
+        }
+        self.tag.is_some_and(|tag| has_tag(pid, tag))
+            || self.metrics_file.is_some() && variable(pid, METRICS_FILE) == self.metrics_file
+    }
+
+    /// Kills them, and blocks for up to a second until they have ended.
+    pub(crate) fn kill(&self) {
+        // A process that ends loses its environment before its files, and with them the GPUs.
+        let mut killed = BTreeMap::new();
+
+        // They may start further ones meanwhile.
+        for round in 1..=KILL_ROUNDS {
+            let mut has_found = false;
+            for (pid, stat) in processes() {
+                if killed.get(&pid) == Some(&stat.start_ticks) || self.contains(pid, &stat) {
+                    // Fails if it has just ended.
+                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                    killed.insert(pid, stat.start_ticks);
+                    has_found = true;
+                }
+            }
+            if !has_found {
+                return;
+            }
+            std::thread::sleep(KILL_INTERVAL.min(Duration::from_millis(round)));
+        }
+    }
+}
+
+fn has_tag(pid: i32, tag: u64) -> bool {
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default();
+    let values = limits.lines().find_map(|line| line.strip_prefix("Max file locks"));
+    values.is_some_and(|values| values.split_whitespace().any(|value| value.parse() == Ok(tag)))
+}
