@@ -111,12 +111,29 @@ impl Setup {
     }
 }
 
+/// Whether a command line names a file in its working folder. Other commands can run on hosts without that folder.
+fn names_file_in(argv: &[String], folder: &Path) -> bool {
+    let is_file_there = |word: &String| {
+        let path = Path::new(word);
+        let is_plain = word.chars().all(|it| it.is_alphanumeric() || "._-/".contains(it));
+        let extension = path.extension().and_then(|it| it.to_str()).unwrap_or_default();
+        let looks_like_file = word.starts_with("./") || extension.starts_with(char::is_alphabetic);
+        path.starts_with(folder) || (path.is_relative() && is_plain && looks_like_file)
+    };
+    // The value of an option may be a module, a host name or an output.
+    let positional =
+        argv.windows(2).filter(|pair| !pair[0].starts_with('-') || pair[1].ends_with(".py"));
+    argv.first().into_iter().chain(positional.map(|pair| &pair[1])).any(is_file_there)
+}
+
 /// Why another worker should run a task. Here it would wait for disk space, or run in another folder than the user's.
 pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> Option<String> {
     if let Assignment::Command(command) = assignment
         && command.spec.source.is_none()
         && command.spec.module().is_none()
-        && let Some(folder) = command.spec.folder.as_ref().filter(|folder| !folder.is_dir())
+        && let Some(folder) = command.spec.folder.as_ref()
+        && names_file_in(&command.spec.argv, folder)
+        && !folder.is_dir()
     {
         return Some(format!(
             "the working folder `{}` does not exist on this host",
@@ -129,4 +146,24 @@ pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> 
     let free_bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
     (disk.blocks() > 0 && free_bytes < FREE_BYTES_MIN)
         .then(|| format!("the disk of `{}` is full: free some space", run_folders.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_command_that_names_a_file_needs_its_folder() {
+        for (line, expected) in [
+            ("python3 -u train.py", true),
+            ("./run", true),
+            ("cat /project/rows", true),
+            ("python3.11 -m http.server", false),
+            ("python3 /shared/train.py --output out.txt", false),
+            ("sleep 0.5", false),
+        ] {
+            let argv: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(names_file_in(&argv, Path::new("/project")), expected, "{line}");
+        }
+    }
 }

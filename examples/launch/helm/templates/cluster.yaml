@@ -77,6 +77,8 @@ spec:
       annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings | sha256sum | toJson }} }
       {{- end }}
     spec:
+      # The secrets have mode 0440. With this group, an image whose user is not root can read them; tasks drop it.
+      securityContext: { supplementalGroups: [0] }
       {{- if .Values.imagePullSecrets }}
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       {{- end }}
@@ -118,7 +120,7 @@ spec:
       volumes:
         - name: config
           projected:
-            defaultMode: 256
+            defaultMode: 288
             sources:
               - secret: { name: cohort }
               - configMap: { name: cohort }
@@ -158,6 +160,8 @@ spec:
       annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings | sha256sum | toJson }} }
       {{- end }}
     spec:
+      # The secrets have mode 0440. With this group, an image whose user is not root can read them; tasks drop it.
+      securityContext: { supplementalGroups: [0] }
       {{- if .Values.imagePullSecrets }}
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       {{- end }}
@@ -229,7 +233,7 @@ spec:
       volumes:
         - name: config
           projected:
-            defaultMode: 256
+            defaultMode: 288
             sources:
               {{- if .Values.workerIdentities }}
               - secret: { name: cohort, items: [{ key: ca.pem, path: ca.pem }] }
@@ -238,7 +242,7 @@ spec:
               {{- end }}
               - configMap: { name: cohort }
         {{- if .Values.workerIdentities }}
-        - { name: identities, secret: { secretName: {{ .Values.workerIdentities | toJson }}, defaultMode: 256 } }
+        - { name: identities, secret: { secretName: {{ .Values.workerIdentities | toJson }}, defaultMode: 288 } }
         {{- end }}
         - { name: state, emptyDir: {} }
         - { name: shared-memory, emptyDir: { medium: Memory } }
