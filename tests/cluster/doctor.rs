@@ -57,11 +57,16 @@ fn every_host_of_a_cluster_is_examined_and_one_with_another_store_is_found() {
     let left = fs::read_dir(folder.join("store/probe")).into_iter().flatten().count();
     assert_eq!(left, 0, "objects of the tests are left");
 
-    // A member learns nothing about the hosts.
+    // A member learns no more about the hosts than `cluster workers` says.
     ask(&config, &["user", "add", "ann"]).expect_code(0);
     let key = ask_json(&config, &["key", "create", "--user", "ann"]).expect_code(0).last_json();
     let mut member = command(&config, &["--json", "doctor"]);
-    let member = run(member.env("COHORT_KEY", key["key"].as_str().expect("a key"))).expect_code(0);
+    member.env("COHORT_KEY", key["key"].as_str().expect("a key"));
+    let member = crate::common::eventually("the worker fails its check", || {
+        Some(run(&mut member)).filter(|finished| finished.code == 1)
+    });
+    assert_eq!(hosts(&member, "workers", "failed"), ["worker b"]);
+    assert!(hosts(&member, "store", "failed").is_empty(), "{member:?}");
     assert_eq!(hosts(&member, "store", "passed"), ["this host"]);
     assert!(member.stdout.contains("cluster roles on --strict"), "{member:?}");
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::config::ClusterConfig;
+use client::ClusterClient;
 
 use crate::args::{Global, Up};
 use crate::context::{Access, DIR_DEFAULT, load_config};
@@ -18,6 +19,9 @@ const HTTP_ATTEMPTS: u32 = 20;
 const HTTP_INTERVAL: Duration = Duration::from_millis(50);
 /// Without --slots, each worker has room for at least so many small replicas beside its slots.
 const ENDPOINT_SLOTS_MIN: u32 = 8;
+/// Longest wait for the workers before the cluster is announced.
+const WORKERS_WAIT: Duration = Duration::from_secs(10);
+const WORKERS_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The cluster in a folder, with its settings and their file.
 pub(super) fn options(
@@ -51,7 +55,7 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
     let mut embedded = signals.or_exit(Embedded::start(options)).await?;
     let access = embedded.access.clone();
     let url = tokio::select! {
-        url = ready(&access) => url?,
+        url = ready(&access, args.workers) => url?,
         error = embedded.failed() => return Err(error),
     };
     let http = match &url {
@@ -97,8 +101,18 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
     }
 }
 
+async fn wait_for_workers(client: &ClusterClient, count: u32) {
+    loop {
+        let workers = client.workers().await.unwrap_or_default();
+        if workers.iter().filter(|worker| worker.attached).count() >= count as usize {
+            return;
+        }
+        tokio::time::sleep(WORKERS_INTERVAL).await;
+    }
+}
+
 /// Waits until a leader answers. Returns the URL of an HTTP port, unless other programs use them all.
-async fn ready(access: &Access) -> Result<Option<String>> {
+async fn ready(access: &Access, workers: u32) -> Result<Option<String>> {
     // On a busy machine, coordinators that have just started may miss the first calls.
     let mut client = access.connect().await;
     for _ in 0..CONNECT_RETRIES {
@@ -108,6 +122,8 @@ async fn ready(access: &Access) -> Result<Option<String>> {
     }
     let client = client?;
     client.workers().await?;
+    // Workers check the store before they connect. One that takes long says why in the log.
+    let _ = tokio::time::timeout(WORKERS_WAIT, wait_for_workers(&client, workers)).await;
     for _ in 0..HTTP_ATTEMPTS {
         if let Some(url) = http::url(access, &client).await? {
             return Ok(Some(url));

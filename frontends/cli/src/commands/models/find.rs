@@ -51,8 +51,10 @@ fn outside(text: &str) -> Result<Option<Found>> {
     if is_object(text) {
         return Err(CliError::new(
             ExitClass::NotFound,
-            format!("no model `{text}`: copy its files to a folder, and name that"),
-        ).with_hint("`cluster deploy` also takes a model's address in a store, as `cluster store runs` shows it"));
+            format!(
+                "no model `{text}`: copy its files to a folder, and name that; `cluster deploy` also takes the addresses that `cluster store runs` shows"
+            ),
+        ));
     }
     let path = Path::new(text.strip_prefix("file://").unwrap_or(text));
     if path.exists() && model::name_in(text).is_err() {
