@@ -56,7 +56,7 @@ pub enum ServeError {
     /// The server would be open to other hosts without encryption.
     #[error(
         "a replica cannot listen on {0}: that is not loopback, and its worker has no certificates for \
-         it; configure [tls] there and leave worker.plaintext_data = false"
+         it; configure [tls] there"
     )]
     Plaintext(SocketAddr),
     /// The certificates cannot be used.

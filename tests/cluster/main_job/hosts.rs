@@ -135,9 +135,8 @@ impl Cluster {
             let mut process = command(&config, args);
             process.current_dir(&disk).env("XDG_CACHE_HOME", disk.join("cache"));
             if self.layout.device == Device::MockGpu {
-                // The mock NCCL knows one machine, and refuses two ranks on the same GPU.
-                with_stand_ins(&mut process, &self.folder)
-                    .env("CUDA_VISIBLE_DEVICES", number.to_string());
+                // The mock NCCL knows one machine, so the GPUs of all hosts look like the same one.
+                with_stand_ins(&mut process, &self.folder).env("NCCL_MULTI_RANK_GPU_ENABLE", "1");
             }
             Running::start(&mut process)
         };

@@ -241,6 +241,13 @@ impl Program {
         };
         let mut store = Tenancy::store_for(tenancy.as_deref(), shared);
         store.mark = shared.folders.stores.mark();
+
+        // `worker.plaintext_data` exempts only the traffic between ranks. A replica always encrypts.
+        let mut data = shared.data.clone();
+        if role == "replica" && shared.access.tls.is_enabled() {
+            data.tls.get_or_insert_with(|| shared.access.tls.clone());
+        }
+
         let mut program = Self {
             inquiry,
             watch,
@@ -257,7 +264,7 @@ impl Program {
                 first: Box::new(RankOrder::Assignment {
                     assignment,
                     store,
-                    data: shared.data.clone(),
+                    data,
                     serve: shared.serve.clone(),
                     exec,
                     secret,
