@@ -32,7 +32,7 @@ fn soon(seconds: u64) -> DateTime<Utc> {
 /// Expects a message that the worker leaves. Returns the scope, the cause and the time left in
 /// milliseconds.
 async fn leaving(session: &mut Attachment) -> (LeaveScope, String, Option<u64>) {
-    match session.message().await {
+    match session.news().await {
         WorkerMessage::Leaving { scope, cause, deadline_ms } => (scope, cause, deadline_ms),
         other => panic!("expected a leave, found {other:?}"),
     }

@@ -229,8 +229,25 @@ async fn what_a_rank_started_dies_with_it() {
 }
 
 #[tokio::test]
-async fn a_process_that_left_the_group_does_not_hold_up_the_exit() {
+async fn a_process_that_left_the_group_ends_with_the_task() {
     let host = Host::new("setsid sh -c 'echo $$; exec sleep 100000' &\nread -r order\n");
+    let (_coordinator, _worker, mut session) = host.attached().await;
+    let rank = task(1, 0);
+    session.run(&rank).await;
+
+    // The process prints this after it has left the group. Then the rank can end.
+    let lines = session.lines_until(|_| true).await;
+    session.nudge(&rank).await;
+
+    assert_eq!(session.exited(&rank).await, ExitCause::Completed);
+    gone(lines[0].text.parse().expect("a process id")).await;
+}
+
+#[tokio::test]
+async fn a_process_that_the_worker_cannot_find_does_not_hold_up_the_exit() {
+    // The worker recognises a task's descendants by this limit.
+    let host =
+        Host::new("setsid bash -c 'ulimit -x 1000; echo $$; exec sleep 100000' &\nread -r order\n");
     let (_coordinator, _worker, mut session) = host.attached().await;
     let rank = task(1, 0);
     session.run(&rank).await;
