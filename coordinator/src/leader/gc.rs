@@ -254,13 +254,15 @@ impl Shared {
         job: &Name,
         ended: Option<Generation>,
     ) -> Result<(), AttemptError> {
-        let own = Ownership::of(&(self.records)());
+        // The records are read first: what they contain is in the listing, and checkpoints that are written later
+        // only refer to ones that stay according to these records.
+        let records = (self.records)();
+        let retention = Retention::of(&records, job)?;
+        let own = Ownership::of(&records);
+        drop(records);
         if in_time(LIST_WAIT, is_foreign(&self.store, own.as_ref(), job.as_str())).await? {
             return Ok(());
         }
-        // The records are read first: what they contain is in the listing, and checkpoints that are written later
-        // only refer to ones that stay according to these records.
-        let retention = Retention::of(&(self.records)(), job)?;
         let found = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
         let may_go = |found: &StoredCheckpoint| {
             let StoredCheckpoint { step, generation, is_complete, .. } = *found;

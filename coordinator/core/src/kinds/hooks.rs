@@ -44,6 +44,9 @@ pub struct Hooks {
     /// Whether its command has the user's files. That command stays in Raft and does not expire, no other one takes its
     /// name, and users cannot resume or delete it.
     pub(crate) keeps_command: bool,
+    /// Whether a new record may wait until the names of its children are claimed in the store. Its clients must not read
+    /// its status from the response.
+    pub(crate) starts_after_claims: bool,
     /// Whether its replicas can serve a model that is not approved.
     pub(crate) skips_approval: bool,
     /// Whether its replicas take over from its earlier ones of the same variant.
@@ -70,6 +73,7 @@ impl Hooks {
         uses: |_, _| None,
         keeps_sources: false,
         keeps_command: false,
+        starts_after_claims: false,
         skips_approval: false,
         rolls_out: false,
         stopped_by: "stopped by a user",

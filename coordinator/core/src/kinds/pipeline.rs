@@ -127,6 +127,7 @@ impl Kind for PipelineRun {
     const COLUMNS: &'static [&'static str] = &["pipeline", "done", "total"];
     const IS_OPEN_TO_USERS: bool = true;
     const FIRST: [&'static str; 2] = Pipeline::FIRST;
+    const HOOKS: &'static Hooks = &Hooks { starts_after_claims: true, ..Hooks::NONE };
     type Spec = RunSpec;
     type Status = RunStatus;
 

@@ -19,7 +19,6 @@ use super::index::Workload;
 use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{Files, ModelSpec};
-use crate::kinds::pipeline::KIND_PIPELINE_RUN;
 use crate::kinds::team::Project;
 use crate::kinds::{self, Action, AnyKind, Applied, KINDS, Kind, View};
 use crate::names;
@@ -315,8 +314,8 @@ impl Leader {
                 return;
             }
         };
-        // Clients read the status in the response to a change, so that cannot wait. A new pipeline run can: they only use its id.
-        let can_wait = !is_changed || (kind.name() == KIND_PIPELINE_RUN && record.revision == 1);
+        // Clients read the status in the response to a change, so that cannot wait.
+        let can_wait = !is_changed || (kind.hooks().starts_after_claims && record.revision == 1);
         if can_wait
             && record.desired == Desired::Running
             && self.owners.claims.request_missing(&asked, &key, &plan.actions)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::Name;
 use api::records::KIND_NAME;
 use coordinator_core::Records;
+use coordinator_core::kinds::KINDS;
 use coordinator_core::moved::Base;
 use coordinator_core::ownership::Ownership;
 use store::{Store, StoreError, ownership};
@@ -27,7 +28,7 @@ pub(crate) async fn determine(store: &Store, uri: &str, records: &Records) -> Op
 
     let base = Base::of(records)?;
     let has_history = records.count(KIND_NAME) > 0
-        || records.count(coordinator_core::kinds::pipeline::KIND_PIPELINE) > 0
+        || KINDS.iter().any(|kind| kind.hooks().keeps_sources && records.count(kind.name()) > 0)
         || !records.head().segments.is_empty();
     // A cluster that has used its tag cannot have written the objects without one.
     let has_untagged_history = has_history && known.is_none_or(|known| known.is_first);

@@ -94,6 +94,7 @@ mod tests {
             "launch",
             "roles",
             "signing-key",
+            "store",
             "team",
             "token",
         ];
