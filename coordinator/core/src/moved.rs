@@ -70,7 +70,7 @@ pub fn files_key(store: &str) -> &'static str {
 }
 
 /// The address under which users know that folder.
-pub(crate) fn files_uri(store: &str) -> String {
+fn files_uri(store: &str) -> String {
     if store.starts_with("s3://") { format!("{store}/files") } else { format!("s3://{OWN_BUCKET}") }
 }
 

@@ -105,14 +105,6 @@ pub(crate) fn cache_subfolder(records: &Records) -> String {
     }
 }
 
-/// This cluster's part of a folder for which the user has named no address, such as that of captured requests.
-pub(crate) fn own_part(records: &Records, default_uri: &str) -> String {
-    match cluster_tag(records).as_str() {
-        "" => default_uri.to_owned(),
-        tag => format!("{default_uri}-{tag}"),
-    }
-}
-
 /// Whether the cluster with this tag has chosen a key. A tag elsewhere in the key may be part of a user's name.
 pub fn has_tag(key: &str, tag: &str) -> bool {
     match key.split('/').collect::<Vec<_>>()[..] {

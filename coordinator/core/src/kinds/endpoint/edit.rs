@@ -53,12 +53,10 @@ impl Edit {
                 let [sets_idle, sets_capture] =
                     ["idle", "capture"].map(|it| serving.contains_key(it));
                 if let Some(Value::Object(capture)) = serving.get_mut("capture")
-                    && let Some(Value::String(uri)) = capture.remove("first_uri")
+                    && let Some(uri) = capture.remove("first_uri")
                     && first.serving.capture.is_none()
                 {
-                    capture
-                        .entry("uri")
-                        .or_insert(crate::ownership::own_part(records, &uri).into());
+                    capture.entry("uri").or_insert(uri);
                 }
                 let mut settings = json!(first.serving);
                 merge(&mut settings, serving.into());

@@ -22,8 +22,6 @@ use crate::kinds::schedule::in_utc;
 use crate::kinds::starter::{Overlap, Pass};
 use crate::kinds::trigger::{self, Target, Trigger, TriggerSpec, Watch};
 use crate::kinds::view::View;
-use crate::moved::files_uri;
-use crate::ownership::own_part;
 use crate::text::clip;
 use crate::transaction::RecordKey;
 
@@ -203,12 +201,7 @@ fn start(
     // With their capitals, as in the folder of the capture.
     let first = status.source.as_ref().filter(|it| !it.is_batch).and_then(|it| it.folders.first());
     let of = first.and_then(|folder| folder.split('/').next());
-    let default_folder = api::records::place(&record.project, "monitors");
-    let output = match spec.output == format!("{}/{default_folder}", files_uri(view.store)) {
-        true => own_part(view.records(), &spec.output),
-        false => spec.output.clone(),
-    };
-    let parts = [Some(output.trim_end_matches('/')), of, Some(title)];
+    let parts = [Some(spec.output.trim_end_matches('/')), of, Some(title)];
     let root = Vec::from_iter(parts.into_iter().flatten()).join("/");
     let model = |is_asked: bool| {
         let variants = endpoint.iter().flat_map(|it| it.status.routes());
