@@ -25,23 +25,23 @@ pub struct StoredRun {
     pub store_uri: String,
     /// The id under which its files are stored.
     pub id: Name,
-    /// Its name within its project.
+    /// The run's name within its project.
     pub name: Name,
-    /// Its project.
+    /// The run's project.
     pub project: String,
     /// The user who submitted it.
     pub user: String,
-    /// Its tags.
+    /// The run's tags.
     pub tags: BTreeMap<String, String>,
     /// How it ended. `Running` stands for every phase before the end.
     pub state: Phase,
     /// Milliseconds since the Unix epoch.
     pub submitted_ms: u64,
-    /// Its specification, without secrets.
+    /// The run's specification, without secrets.
     pub spec: Spec,
     /// The names of the secrets that must be given again.
     pub secrets: BTreeSet<String>,
-    /// Its last generation.
+    /// The run's last generation.
     pub generation: Generation,
     /// Complete checkpoints from this generation on count, even if `checkpoints` lacks them.
     pub oldest_open_generation: Generation,
@@ -49,7 +49,7 @@ pub struct StoredRun {
     pub checkpoints: Vec<CheckpointFact>,
     /// The numeric fingerprint of its ranks.
     pub fingerprint: Option<String>,
-    /// Its code and packages.
+    /// The run's code and packages.
     pub provenance: Provenance,
     /// The digests of its data channels.
     pub datasets: Vec<Dataset>,
@@ -125,7 +125,7 @@ pub enum AdoptProgress {
     },
     /// The run is queued.
     Done {
-        /// Its id in this cluster.
+        /// The run's id in this cluster.
         id: Name,
         /// The last generation before the adoption.
         generation: Generation,

@@ -316,7 +316,7 @@ impl Leader {
         self.rooms_beside_endpoints_of(self.expected())
     }
 
-    /// What is free beside the endpoints and apps on each of `workers`.
+    /// The resources that endpoints and apps leave free on each of `workers`.
     pub(super) fn rooms_beside_endpoints_of<'a>(
         &'a self,
         workers: impl Iterator<Item = &'a Worker>,

@@ -55,7 +55,7 @@ fn uv_config_texts() -> impl Iterator<Item = String> {
     files.flat_map(fs::read_to_string)
 }
 
-/// Whether uv has been told to use only what its cache has.
+/// Whether uv is in offline mode, in which it uses only its cache.
 pub(super) fn is_uv_offline() -> bool {
     if let Some(value) = variable("UV_OFFLINE") {
         return matches!(value.to_lowercase().as_str(), "1" | "true" | "yes" | "on");
