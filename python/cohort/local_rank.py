@@ -11,10 +11,34 @@ import os
 import sys
 
 FRAMEWORKS = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
+_has_warned = False
 
 
-def _is_hidden() -> bool:
-    """Whether the variable is still the worker's, and a framework has called the method that calls this."""
+def _warn_once(filename: str) -> None:
+    """Warns a script that may take another branch than under release a4043d3."""
+    global _has_warned
+    is_library = "site-packages" in filename or "dist-packages" in filename
+    if _has_warned or is_library:
+        return
+    _has_warned = True
+    message = (
+        "cluster: "
+        + filename
+        + " tests whether LOCAL_RANK is set. It is 0 even without a launcher; "
+        "to unset it, as in release a4043d3, start the command with `env -u LOCAL_RANK`\n"
+    )
+    try:
+        os.write(2, os.fsencode(message))
+    except OSError:
+        # A script that has closed its standard error must keep running.
+        return
+
+
+def _is_hidden(default: object = None) -> bool:
+    """Whether the variable is still the worker's, and a framework has called the method that calls this.
+
+    A script gets a warning instead, unless its `default` is 0 anyway.
+    """
     variables = os.environ.copy()
     if (
         variables.get("LOCAL_RANK") != "0"
@@ -26,7 +50,12 @@ def _is_hidden() -> bool:
     # `os.getenv` is in between.
     if caller.f_globals is vars(os) and caller.f_back:
         caller = caller.f_back
-    return caller.f_globals.get("__name__", "").partition(".")[0] in FRAMEWORKS
+    package = caller.f_globals.get("__name__", "").partition(".")[0]
+    if package in FRAMEWORKS:
+        return True
+    if default not in (0, "0") and package not in ("cohort", "_cohort"):
+        _warn_once(caller.f_code.co_filename)
+    return False
 
 
 class Environment(type(os.environ)):  # type: ignore[misc]
@@ -36,7 +65,7 @@ class Environment(type(os.environ)):  # type: ignore[misc]
         return not (key == "LOCAL_RANK" and _is_hidden()) and bool(super().__contains__(key))
 
     def get(self, key: str, default: object = None) -> object:
-        return default if key == "LOCAL_RANK" and _is_hidden() else super().get(key, default)
+        return default if key == "LOCAL_RANK" and _is_hidden(default) else super().get(key, default)
 
 
 if "COHORT_UNLAUNCHED" in os.environ:

@@ -9,7 +9,7 @@ use api::config::StoreSection;
 use api::protocol::events::ModelFact;
 use cuda::Gpu;
 use futures::TryStreamExt;
-use inference::Bytes;
+use inference::{Bytes, Format};
 use ops::Device;
 use sha2::{Digest, Sha256};
 use store::Store;
@@ -134,6 +134,12 @@ impl ModelFiles {
             cuda::Error::OutOfMemory { .. } => ServeError::TooLarge { bytes, error },
             error => error.into(),
         })??;
+        if gpu.is_some() && self.weights.formats() != [Format::F32] {
+            eprintln!(
+                "cluster: on a GPU, this model rounds intermediate values to bf16; for f32, as in release \
+                 a4043d3, use `cluster import --weights f32`"
+            );
+        }
         Ok(LoadedModel {
             descriptor: self.descriptor,
             predictor,

@@ -188,11 +188,12 @@ impl Queue {
         if let Some(message) = inputs.iter().find_map(removed) {
             return Err(Refusal::Removed(message));
         }
+        let is_unlimited = inputs.iter().map(|input| input.is_unlimited).collect();
         let (came, reader) = (Instant::now(), Arc::clone(reader));
         let read = self.prepare(move || reader.read(inputs)).await?;
         let drafts = read.map_err(|(at, error)| Refusal::Mistake { at, error })?;
         let (pieces, receiver) = mpsc::unbounded_channel();
-        let caller = Caller { pieces, wants_parts, came, open: drafts.len() };
+        let caller = Caller { pieces, wants_parts, came, open: drafts.len(), is_unlimited };
         if !drafts.is_empty() {
             self.shared.add(|state| state.texts.push(TextJob { drafts, caller }))?;
         }

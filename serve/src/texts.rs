@@ -11,6 +11,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::metrics::Metrics;
 use crate::queue::{Piece, Refusal, Shared};
 
+/// Release a4043d3 ended a chat without `max_tokens` after so many tokens.
+const FORMER_CHAT_TOKENS: u32 = 512;
+
 /// The texts of one body.
 pub(crate) struct TextJob {
     pub(crate) drafts: Vec<Draft>,
@@ -25,6 +28,8 @@ pub(crate) struct Caller {
     pub(crate) came: Instant,
     /// Texts that have not ended.
     pub(crate) open: usize,
+    /// For each text, whether it is a chat without `max_tokens`.
+    pub(crate) is_unlimited: Vec<bool>,
 }
 
 impl Caller {
@@ -42,12 +47,20 @@ pub(crate) struct Texts {
     metrics: Arc<Metrics>,
     /// What the metrics have been told. Several models can share them.
     reported: Load,
+    has_logged_long_chat: bool,
 }
 
 impl Texts {
     pub(crate) fn new(wait_max: Duration, metrics: Arc<Metrics>) -> Self {
         let reported = Load::default();
-        Self { callers: BTreeMap::new(), jobs_ever: 0, wait_max, metrics, reported }
+        Self {
+            callers: BTreeMap::new(),
+            jobs_ever: 0,
+            wait_max,
+            metrics,
+            reported,
+            has_logged_long_chat: false,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -97,6 +110,16 @@ impl Texts {
             Event::Part(part) => Piece::Part { at, part },
             Event::End(written) => {
                 self.metrics.written(&written);
+                let is_long_chat = written.tokens > FORMER_CHAT_TOKENS
+                    && caller.is_unlimited.get(at) == Some(&true);
+                if is_long_chat && !self.has_logged_long_chat {
+                    self.has_logged_long_chat = true;
+                    eprintln!(
+                        "cluster: a chat without `max_tokens` got {} tokens; release a4043d3 stopped at \
+                         {FORMER_CHAT_TOKENS}: send `max_tokens` to limit the response",
+                        written.tokens
+                    );
+                }
                 caller.open -= 1;
                 Piece::End { at, written: *written }
             }

@@ -34,6 +34,7 @@ impl Hosts {
         let folder = scratch();
         fs::create_dir_all(folder.join("shared/project")).expect("created");
         fs::write(folder.join("shared/project/rows.csv"), "1\n").expect("written");
+        fs::write(folder.join("shared/project/sleep.sh"), "sleep $1\n").expect("written");
         roles::make_certificates(&folder);
 
         let ports = free_ports(1);
@@ -84,6 +85,11 @@ impl Hosts {
         common::ask(&self.config, &[&["run", "--name", name], args].concat())
     }
 
+    fn run_in_folder(&self, line: &str) -> Finished {
+        let mut command = common::command(&self.config, &["run", "--shared-folder"]);
+        common::run(command.args(line.split(' ')).current_dir(self.path("shared/project")))
+    }
+
     fn worker(&self, name: &str) -> Value {
         let workers = json_lines(&ask_json(&self.config, &["workers"]).stdout);
         workers.into_iter().find(|worker| worker["name"] == name).expect("listed")
@@ -127,11 +133,11 @@ fn commands_leave_a_host_without_the_mount_and_it_is_cordoned() {
     hosts.assert_moved("interpreter", "shared/sh");
     assert_eq!(hosts.worker("bad")["state"], "attached", "the typo does not count");
 
-    let mut in_folder = common::command(
-        &hosts.config,
-        &["run", "--name", "folder", "--shared-folder", "--", "cat", "rows.csv"],
-    );
-    common::run(in_folder.current_dir(hosts.path("shared/project"))).expect_code(0);
+    hosts.run_in_folder("--name argument -- cat rows.csv").expect_code(0);
+    hosts.assert_moved("argument", "the working folder");
+    assert_eq!(hosts.worker("bad")["state"], "attached", "the argument could be an output");
+
+    hosts.run_in_folder("--name folder -- sh sleep.sh 0").expect_code(0);
     hosts.assert_moved("folder", "the working folder");
 
     let bad = hosts.worker("bad");
@@ -139,6 +145,32 @@ fn commands_leave_a_host_without_the_mount_and_it_is_cordoned() {
     assert!(bad["reason"].to_string().contains("shared/project` does not exist"), "{bad}");
     assert!(common::does(&hosts.config, "workers").stdout.contains("cordoned"));
     assert_eq!(hosts.worker("good")["state"], "attached");
+}
+
+#[test]
+fn only_a_script_waits_and_only_for_a_host_that_has_its_folder() {
+    let Some(hosts) = Hosts::start(WITHOUT_MOUNT) else { return };
+    let wait_for = |job: &str, phase: &str, generation: u64| {
+        eventually(phase, || {
+            let status = common::status(&hosts.config, job);
+            (status["phase"] == phase && status["generation"] == generation).then_some(())
+        });
+    };
+
+    // Nothing shows that the busy host has the folder.
+    hosts.run_in_folder("--name other --detach -- tail rows.csv -f").expect_code(0);
+    wait_for("other", "running", 2);
+    hosts.run_in_folder("--name missing -- ./missing").expect_code(127);
+    common::does(&hosts.config, "stop other");
+    wait_for("other", "stopped", 2);
+
+    hosts.run_in_folder("--name long --detach -- sh sleep.sh 600").expect_code(0);
+    wait_for("long", "running", 2);
+    hosts.run_in_folder("--name script --detach -- sh sleep.sh 0").expect_code(0);
+    wait_for("script", "queued", 1);
+    hosts.run_in_folder("--name output -- touch out.txt").expect_code(0);
+    common::does(&hosts.config, "stop long");
+    wait_for("script", "succeeded", 2);
 }
 
 #[test]

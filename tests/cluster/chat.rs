@@ -102,3 +102,26 @@ fn an_answer_cannot_control_the_terminal_and_ctrl_c_ends_its_request() {
     socket.read_to_end(&mut Vec::new()).expect("the connection ends");
     assert_eq!(child.wait().expect("it ends").code(), Some(130));
 }
+
+#[test]
+fn a_replica_logs_its_first_chat_beyond_the_former_limit() {
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let _up = up(&dir, &[]);
+    let sets =
+        ["hyperparameters.family=llama", "hyperparameters.sequence_length=544", "stop.max_steps=1"];
+    common::submit(&small_job(folder, ""), &dir, &sets).finish().expect_code(0);
+    let exported = folder.join("exported");
+    let path = exported.to_str().expect("UTF-8");
+    ask(&dir, &["export", "small", "--format", "safetensors", "--output", path]).expect_code(0);
+    add_template(&exported);
+    ask(&dir, &["import", path, "--name", "tiny"]).expect_code(0);
+    ask(&dir, &["deploy", "tiny"]).expect_code(0);
+
+    common::does(&dir, "predict tiny --chat fn --temperature 0 --max-tokens 520");
+    common::does(&dir, "predict tiny --chat fn --temperature 0");
+    let log = common::eventually("the message", || {
+        Some(ask(&dir, &["logs", "tiny"]).stdout).filter(|log| log.contains("stopped at 512"))
+    });
+    assert!(!log.contains("got 520 tokens"), "an explicit limit needs no message: {log}");
+}

@@ -22,6 +22,8 @@ fn only_a_new_notebook_gets_a_copy_of_the_folder_and_never_of_the_home() {
         |name| ask_json(&dir, &["get", "notebook", name]).last_json()["spec"]["files"].clone();
     let created = notebook(&project, "lab").expect_code(0).stderr;
     assert!(created.contains("with a copy of 2 files (9 B)"), "{created}");
+    let scripted = notebook(&project, "scripted --json").expect_code(0).stderr;
+    assert!(scripted.contains("with a copy of 2 files"), "{scripted}");
     let first = files("lab");
     fs::write(project.join("a.csv"), "x\n2\n").expect("written");
     notebook(&project, "lab --defaults").expect_code(0);

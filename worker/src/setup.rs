@@ -135,6 +135,7 @@ pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> 
         && names_file_in(&command.spec.argv, folder)
         && !folder.is_dir()
     {
+        // The leader recognizes this reason by its first words, in `shared_folder.rs`.
         return Some(format!(
             "the working folder `{}` does not exist on this host",
             folder.display()

@@ -54,6 +54,7 @@ mod roster;
 mod rules;
 mod schedule;
 mod setup;
+mod shared_folder;
 mod shares;
 mod spares;
 mod starting;

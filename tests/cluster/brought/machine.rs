@@ -36,6 +36,10 @@ fn a_program_finds_the_variables_of_torchrun_and_the_environment_of_its_caller()
         let ended = ask(&dir, &[&["run"], options, &["--", "python3", "-c", asks]].concat());
         assert_eq!(ended.expect_code(0).stdout, expected);
     }
+    let tests_presence = "import os; print('LOCAL_RANK' in os.environ)";
+    let warned = ask(&dir, &["run", "--", "python3", "-c", tests_presence]).expect_code(0);
+    assert_eq!(warned.stdout, "True");
+    assert!(warned.stderr.contains("env -u LOCAL_RANK"), "{warned:?}");
     let refused = ask(&dir, &["deploy", "four"]).expect_code(3).stderr;
     assert!(refused.contains("succeeded, but wrote no file to $CLUSTER_MODEL_DIR"), "{refused}");
 

@@ -149,6 +149,7 @@ fn weights_keep_their_format_and_texts_share_steps_and_pages() {
     let expected = predict(&dir, "bf16", &TEXT);
     let wrong = on_gpu(&[("STANDIN_WRONG_TENSOR_CORES", "0")]);
     assert!(wrong.stderr.contains("serve_product<Bf16> differs from the plain one"), "{wrong:?}");
+    assert!(wrong.stderr.contains("import --weights f32"), "{wrong:?}");
     assert_eq!(wrong.last_json(), expected);
     assert_eq!(on_gpu(&[("STANDIN_ARCHITECTURE", "75")]).last_json(), expected);
 

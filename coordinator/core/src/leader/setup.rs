@@ -16,6 +16,7 @@ use super::asks::Asks;
 use super::cordon::{HostFailure, SetupKey};
 use super::engine::leave_gang;
 use super::index::Workload;
+use super::shared_folder::{allow_missing_folder, is_missing_folder};
 use super::workers::{Stage, Worker};
 use crate::decision::Millis;
 use crate::draft::Draft;
@@ -132,6 +133,11 @@ impl Leader {
             gang.failed_setups.insert(place.rank, kind);
         }
 
+        // The command might have worked without its folder, so the host is not to blame.
+        if is_missing_folder(kind, &error_message(cause)) && workload.script_folder().is_none() {
+            return;
+        }
+
         let key = workload.setup_key();
         let others = self.workers.iter().filter(|(name, _)| *name != worker);
         let works_elsewhere = others
@@ -206,7 +212,11 @@ impl Leader {
         }
         let failure = first?;
 
-        let Some(attempts) = self.next_attempt(workload, attempts) else {
+        // A script that has failed without its folder must not wait for a busy host, which may lack it too.
+        let is_hopeless = attempts.is_forced
+            && workload.script_folder().is_some()
+            && !self.has_better_hosts(workload, &attempts);
+        let Some(attempts) = self.next_attempt(workload, attempts).filter(|_| !is_hopeless) else {
             for worker in self.workers.values_mut() {
                 worker.health.cordon.forget(&workload.id);
             }
@@ -254,6 +264,9 @@ impl Leader {
                 || self.awaits_workers();
         if has_workers_left && attempts.failed.len() < WORKERS_TRIED_MAX {
             return Some(attempts);
+        }
+        if let Some(relaxed) = allow_missing_folder(&attempts) {
+            return self.next_attempt(workload, relaxed);
         }
         (!has_real_failure(&attempts))
             .then(|| SetupAttempts { is_forced: true, ..SetupAttempts::default() })
@@ -328,6 +341,13 @@ impl Leader {
             !is_expired && probed_at.is_none_or(|probed_at| probed_at <= failed_at)
         });
 
+        if workload.needs_place()
+            && workload.gang().is_empty()
+            && let Some(relaxed) = allow_missing_folder(&attempts)
+            && !self.has_better_hosts(workload, &attempts)
+        {
+            attempts = relaxed;
+        }
         if workload.needs_place() && !attempts.failed.is_empty() {
             attempts = self.next_attempt(workload, attempts).unwrap_or_default();
         }

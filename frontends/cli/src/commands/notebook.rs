@@ -145,7 +145,9 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
             }
             applied => applied?,
         };
-    if !global.json {
+    // A script with --json must also learn of a copy that it did not ask for.
+    let is_implicit_copy = is_new && args.files.is_none() && spec.files.is_some();
+    if !global.json || is_implicit_copy {
         eprintln!("{news}");
     }
     if !args.detach {

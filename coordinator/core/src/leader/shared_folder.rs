@@ -1,0 +1,79 @@
+//! Decides how long a command avoids the hosts that lack its shared working folder.
+//!
+//! A worker can only guess that a command needs the folder: `out.txt` may be an output. And a busy host may lack the folder
+//! too. So the command moves to free hosts, but only a script waits, and only for a host that runs scripts from that folder.
+
+use std::path::Path;
+
+use api::protocol::session::SetupFailure;
+use api::records::SetupAttempts;
+use api::spec::Spec;
+
+use super::Leader;
+use super::asks::Asks;
+use super::index::Workload;
+
+/// The start of the reason that `worker/src/setup.rs` gives.
+const MISSING_FOLDER_PREFIX: &str = "the working folder ";
+
+pub(super) fn is_missing_folder(kind: SetupFailure, reason: &str) -> bool {
+    kind == SetupFailure::Declined && reason.starts_with(MISSING_FOLDER_PREFIX)
+}
+
+/// Lets the hosts without the folder run the command. Returns `None` if no such host has declined it.
+pub(super) fn allow_missing_folder(attempts: &SetupAttempts) -> Option<SetupAttempts> {
+    let mut failed = attempts.failed.clone();
+    failed.retain(|_, setup| !is_missing_folder(setup.kind, &setup.reason));
+    (failed.len() < attempts.failed.len()).then_some(SetupAttempts { failed, is_forced: true })
+}
+
+/// Whether the executable, or the script of an interpreter, is in `folder`.
+fn runs_script_in(argv: &[String], folder: &Path) -> bool {
+    let Some((program, arguments)) = argv.split_first() else { return false };
+    let is_inside =
+        |word: &str| Path::new(word).is_relative() || Path::new(word).starts_with(folder);
+    if program.contains('/') && is_inside(program) {
+        return true;
+    }
+
+    let name = program.rsplit('/').next().unwrap_or(program);
+    let is_interpreter =
+        name.starts_with("python") || ["sh", "bash", "torchrun", "accelerate"].contains(&name);
+    let script = arguments
+        .iter()
+        .take_while(|word| !["-c", "-m"].contains(&word.as_str()))
+        .find(|word| word.ends_with(".py") || word.ends_with(".sh"));
+    is_interpreter && script.is_some_and(|word| is_inside(word) && !word.contains(' '))
+}
+
+impl Workload {
+    /// The shared working folder, if the command cannot start without it.
+    pub(super) fn script_folder(&self) -> Option<&Path> {
+        let Spec::Command(command) = &self.spec else { return None };
+        let folder = command.folder.as_deref()?;
+        (command.source.is_none() && runs_script_in(&command.argv, folder)).then_some(folder)
+    }
+}
+
+impl Leader {
+    /// Whether the hosts that are free, or that run scripts from the same folder, are enough for a queued command.
+    pub(super) fn has_better_hosts(&self, workload: &Workload, attempts: &SetupAttempts) -> bool {
+        let mut rooms = self.rooms_soon();
+        if let Some(folder) = workload.script_folder() {
+            if self.awaits_workers() {
+                return true;
+            }
+            for other in self.index.placed().filter(|other| other.script_folder() == Some(folder)) {
+                for place in other.gang() {
+                    if let Some(worker) = self.workers.get(&place.worker) {
+                        rooms.insert(place.worker.clone(), self.room_of(worker));
+                    }
+                }
+            }
+        }
+
+        let asks = Asks { excluded: attempts.excluded_workers(), ..workload.asks().clone() };
+        let slots = rooms.values().map(|room| room.fits(&asks)).fold(0, u32::saturating_add);
+        slots >= workload.tasks().0
+    }
+}
