@@ -19,6 +19,7 @@ mod notes;
 mod number;
 mod options;
 pub mod parquet;
+mod parquet_codecs;
 mod parquet_depth;
 mod parquet_file;
 mod parquet_pages;

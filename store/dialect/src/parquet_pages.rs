@@ -1,7 +1,7 @@
 //! The pages of a column of Parquet, without those whose sizes are impossible.
 //!
 //! The `parquet` crate fills as much memory as a page claims to need, before it reads the page. With some codecs it also
-//! inflates a page beyond that claim without any limit, so those pages are decompressed here.
+//! inflates a page beyond that claim without any limit, so all pages are decompressed here.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flate2::bufread::MultiGzDecoder;
 use parquet::basic::{Compression, Encoding};
 use parquet::column::page::{Page, PageMetadata, PageReader};
 use parquet::errors::{ParquetError, Result};
@@ -17,15 +16,14 @@ use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::{ChunkReader, Length};
 use parquet::file::serialized_reader::SerializedPageReader;
 
+use crate::parquet_codecs::{self, Decompress};
+
 /// Of one page with the lengths of texts. Programs write about 20,000.
 const LENGTHS_MAX: u64 = 1 << 26;
 /// A compressed page may have this size, plus [`RATIO_MAX`] times its stored size. Programs write pages of about 1 MiB.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
 /// The best ratio that Snappy and LZ4 can reach.
 const RATIO_MAX: u64 = 256;
-
-/// Decompresses a page whose size is known. A longer page is an error, or is cut off just after that size.
-type Decompress = fn(&[u8], usize) -> io::Result<Vec<u8>>;
 
 fn damaged() -> ParquetError {
     ParquetError::General("a page is damaged".into())
@@ -51,25 +49,11 @@ fn declared_size(mut header: &[u8]) -> Option<u64> {
     next_field()?;
     let size = next_field()?;
     let stored_size = next_field()?;
-    (size <= PAGE_BYTES_MAX + RATIO_MAX * stored_size).then_some(size)
+    is_plausible(size, stored_size).then_some(size)
 }
 
-/// `None`: the format of this codec has no ratio above [`RATIO_MAX`], so the crate may decompress it.
-fn bounded_decompressor(codec: Compression) -> Option<Decompress> {
-    fn read_up_to(decoder: impl Read, size: usize) -> io::Result<Vec<u8>> {
-        let mut page = Vec::new();
-        decoder.take(size as u64 + 1).read_to_end(&mut page)?;
-        Ok(page)
-    }
-
-    match codec {
-        Compression::GZIP(_) => Some(|stored, size| read_up_to(MultiGzDecoder::new(stored), size)),
-        Compression::BROTLI(_) => {
-            Some(|stored, size| read_up_to(brotli::Decompressor::new(stored, 1 << 16), size))
-        }
-        Compression::ZSTD(_) => Some(zstd::bulk::decompress),
-        _ => None,
-    }
+fn is_plausible(size: u64, stored_size: u64) -> bool {
+    size <= PAGE_BYTES_MAX + RATIO_MAX * stored_size
 }
 
 /// The file of a column chunk, whose page headers are checked as the crate reads them.
@@ -140,7 +124,7 @@ impl Pages {
         let is_compressed = chunk.compression() != Compression::UNCOMPRESSED;
         let source = Chunk { file, is_compressed, page_size: page_size.clone() };
 
-        let decompressor = bounded_decompressor(chunk.compression());
+        let decompressor = parquet_codecs::decompressor(chunk.compression());
         let mut metadata = chunk.clone().into_builder();
         if decompressor.is_some() {
             metadata = metadata.set_compression(Compression::UNCOMPRESSED);
@@ -170,6 +154,10 @@ impl Pages {
         | Page::DictionaryPage { buf, .. }) = page;
         let (levels, stored) = buf.split_at_checked(levels_length).ok_or_else(damaged)?;
         let page_size = self.page_size.load(Ordering::Relaxed) as usize;
+        // A header can repeat a field, so the stored size that it declares first may be false.
+        if !is_plausible(page_size as u64, buf.len() as u64) {
+            return Err(damaged());
+        }
         let size = page_size.checked_sub(levels_length).ok_or_else(damaged)?;
 
         // A page of only nulls need not have a valid compressed stream.

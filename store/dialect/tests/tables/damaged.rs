@@ -65,15 +65,17 @@ fn pages_of_parquet_cannot_claim_gigabytes() {
 
 #[test]
 fn every_codec_of_parquet_is_held_to_a_plausible_page_size() {
-    let strong_codecs = [
+    let codecs = [
         Compression::GZIP(Default::default()),
         Compression::ZSTD(Default::default()),
         Compression::BROTLI(Default::default()),
+        Compression::SNAPPY,
+        Compression::LZ4,
+        Compression::LZ4_RAW,
     ];
-    let light_codecs = [Compression::SNAPPY, Compression::LZ4, Compression::LZ4_RAW];
     let numbers = Vec::from_iter(0..3000);
 
-    for codec in strong_codecs.into_iter().chain(light_codecs) {
+    for codec in codecs {
         let properties = || WriterProperties::builder().set_compression(codec);
         // The reader of a list looks at the next header before it has finished a page.
         for column in ["optional int64 x", "repeated int64 x"] {
@@ -90,11 +92,17 @@ fn every_codec_of_parquet_is_held_to_a_plausible_page_size() {
         let file = parquet::<Int64Type>("optional int64 x", &[7, 8], properties());
         let with_size = |size: &[u8]| refusal([&file[..7], size, &file[8..]].concat());
         assert!(with_size(HUGE).contains("more than 256 MiB"), "{codec}");
-        let understated = with_size(b"\x02");
-        assert!(
-            light_codecs.contains(&codec) || understated.contains("a page is damaged"),
-            "{codec}"
-        );
+        assert!(with_size(b"\x02").contains("a page is damaged"), "{codec}");
+
+        // After the three numbers, the header names the fields 2 and 3 again.
+        let claim_twice = |first: &[u8], second: &[u8]| {
+            let repeated = [b"\x05\x04", second, &file[8..10]].concat();
+            refusal([&file[..7], first, &repeated, &file[10..]].concat())
+        };
+        let small_then_huge = claim_twice(b"\x02\x15\x02", HUGE);
+        assert!(small_then_huge.contains("a page is damaged"), "{codec}: {small_then_huge}");
+        let huge_then_small = claim_twice(&[HUGE, b"\x15", HUGE].concat(), &file[7..8]);
+        assert!(huge_then_small.contains("a page is damaged"), "{codec}: {huge_then_small}");
     }
 }
 
