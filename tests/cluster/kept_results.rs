@@ -16,6 +16,7 @@ use crate::common::{
     Running, Scratch, ask, ask_json, does, eventually, files_below, free_ports, http, says,
     scratch, small_job, start, status, submit, undisturbed_digest, up_with_slots, wait_for_leader,
 };
+use crate::sagemaker::{client, python};
 
 /// Counts its starts, and writes its results when the file `go` exists. `$0` is the test's folder.
 const FINISHES: &str = r#"
@@ -225,6 +226,66 @@ exec sleep 600 > unfinished
     assert_eq!(files_below(&pending), Vec::<PathBuf>::new());
 }
 
+#[test]
+fn a_finished_program_that_runs_again_keeps_its_files() {
+    let mut hosts = Hosts::start_unmounted();
+    let config = &hosts.config.clone();
+    let folder = &hosts.folder.to_path_buf();
+    hosts.mount();
+    let links_out = format!(r#"{FINISHES}ln -s "$0/go" "$CLUSTER_MODEL_DIR/link""#);
+    detach(config, folder, "--name linked", &links_out);
+    // The second instance is still running when the worker is killed.
+    let lags = format!(r#"{FINISHES}[ "$RANK-$COHORT_GENERATION" != 1-1 ] || sleep 600"#);
+    detach(config, folder, "--name partial --sagemaker --ranks 2", &lags);
+    wait_until_started(folder, "linked", 1);
+    wait_until_started(folder, "partial", 2);
+
+    hosts.unmount();
+    fs::write(folder.join("go"), "").expect("written");
+    wait_until_blocked(config, "linked");
+    wait_until_blocked(config, "partial");
+    hosts.worker.kill();
+    hosts.worker = start_worker(folder);
+    eventually("the restart", || (status(config, "linked")["phase"] == "queued").then_some(()));
+    hosts.mount();
+
+    for (job, reason) in [("linked", "a restarted worker"), ("partial", "only some")] {
+        expect_end(config, job, "succeeded");
+        says(&does(config, &format!("logs {job}")), &format!("runs again: {reason}"));
+        expect_unclaimed_model(folder, job);
+    }
+}
+
+#[test]
+fn a_worker_that_returns_too_late_keeps_the_finished_files() {
+    let mut hosts = Hosts::start_unmounted();
+    let config = &hosts.config.clone();
+    let folder = &hosts.folder.to_path_buf();
+    hosts.mount();
+    detach(config, folder, "--name overtaken", FINISHES);
+    wait_until_started(folder, "overtaken", 1);
+
+    hosts.unmount();
+    fs::write(folder.join("go"), "").expect("written");
+    wait_until_blocked(config, "overtaken");
+    hosts.worker.kill();
+    let _other = start(config, &["worker", "--slots", "1", "--name", "w2"]);
+    expect_end(config, "overtaken", "succeeded");
+
+    hosts.worker = start_worker(folder);
+    expect_unclaimed_model(folder, "overtaken");
+}
+
+fn expect_unclaimed_model(folder: &Path, job: &str) {
+    let unclaimed = folder.join("w1/worker-w1/unclaimed");
+    eventually("the kept model", || {
+        let kept = fs::read_dir(&unclaimed).ok()?.flatten();
+        kept.filter(|entry| entry.file_name().to_string_lossy().starts_with(job))
+            .flat_map(|entry| files_below(&entry.path()))
+            .find(|file| file.ends_with("model/weights-0"))
+    });
+}
+
 /// A proxy that can drop all connections.
 struct Cable {
     address: String,
@@ -330,6 +391,54 @@ def transform_fn(model, body, kind, accept):
     assert_eq!(status(dir, "small")["model"]["sha256"], expected.as_str());
     does(dir, "checkpoint verify small");
     assert_eq!(fs::read_to_string(folder.join("sums.csv")).expect("written").trim(), "3");
+}
+
+#[test]
+fn a_publication_waits_for_the_store_until_it_is_stopped() {
+    const SUBMITS: &str = r#"
+import boto3
+for name in ("patient", "abandoned"):
+    boto3.client("sagemaker").create_training_job(
+        TrainingJobName=name,
+        RoleArn="arn:aws:iam::000000000000:role/cohort",
+        AlgorithmSpecification={
+            "TrainingImage": "x/sagemaker-scikit-learn:1.2-1-cpu-py3",
+            "TrainingInputMode": "File",
+            "ContainerEntrypoint": ["true"],
+        },
+        OutputDataConfig={"S3OutputPath": "s3://publication-outputs/out"},
+        ResourceConfig={"InstanceType": "ml.m5.large", "InstanceCount": 1, "VolumeSizeInGB": 1},
+    )
+"#;
+    let Some(server) = Moto::start() else { return };
+    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
+    server.make_bucket("publication");
+    server.make_bucket("publication-outputs");
+    let cable = Cable::to(server.address.clone());
+    let folder = &*scratch();
+    let config = moto::config(folder, &cable.address, "publication");
+    let dir = &folder.join("cluster");
+    let _up = up_with_slots(dir, 1, &["--config", config.to_str().expect("UTF-8")]);
+    // The jobs stay queued behind this one, so they can end during the outage.
+    detach(dir, folder, "--name blocker", FINISHES);
+    wait_until_started(folder, "blocker", 1);
+    let script = folder.join("submit.py");
+    fs::write(&script, SUBMITS).expect("written");
+    client(&python, dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+
+    cable.cut();
+    for job in ["patient", "abandoned", "abandoned"] {
+        does(dir, &format!("stop {job}"));
+    }
+    let published = |job: &str| {
+        eventually("the publication's end", || status(dir, job)["published"].as_object().cloned())
+    };
+    let error = published("abandoned")["error"].to_string();
+    assert!(error.contains("stopped while waiting for the store"), "{error}");
+
+    cable.repair();
+    assert!(published("patient").get("error").is_none_or(Value::is_null));
+    does(dir, "delete abandoned");
 }
 
 #[test]

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use api::protocol::offload::{Offload, Outcome, TaskError};
 use api::protocol::tenant::Reach;
+use api::records::Workload;
+use api::spec::Spec;
 use api::tracking::KIND_RUN;
-use coordinator_core::kinds::publish::PUBLISH;
+use coordinator_core::kinds::publish::{PUBLISH, STORE_WAIT_PREFIX};
 use coordinator_core::rights::{REFUSE, check_address};
 use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task, Weight};
 use serde_json::Value;
@@ -28,7 +30,7 @@ use crate::task_handlers::{Heavy, TaskHandlers};
 
 /// Tasks of one type that work at the same time. So large uploads never hold up an alarm.
 const AT_ONCE: usize = 16;
-/// For so long, a task is tried again after errors that may pass.
+/// For so long, a task is tried again after errors that may pass. A publication waits for the store without a limit.
 const RETRY_FOR: Duration = Duration::from_secs(3600);
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -158,6 +160,16 @@ impl Run {
                 }
             };
             warn!(owner = %self.owner, error = error.message, "cannot {work}");
+            let waits_for_store = publication.is_some()
+                && error.is_temporary
+                && error.message.starts_with(STORE_WAIT_PREFIX);
+            if waits_for_store {
+                if self.is_wait_stopped() {
+                    return Err(format!("stopped while {}", error.message));
+                }
+                // An outage does not count towards the time limit.
+                first_error = None;
+            }
             // Losses are counted instead, however long the task has run between them.
             if !error.is_temporary
                 || next == Attempt::AfterError
@@ -168,6 +180,13 @@ impl Run {
             sleep(pause).await;
             (attempt, pause) = (next, (pause * 2).min(PAUSE_MAX));
         }
+    }
+
+    /// Whether the workload that owns this publication was stopped after its processes had ended.
+    fn is_wait_stopped(&self) -> bool {
+        let found = self.raft.records().read::<Workload<Spec>>(&self.owner.kind, &self.owner.id);
+        let Ok(Some((_, workload))) = found else { return false };
+        workload.status.phase.is_terminal() && workload.status.stop_asked
     }
 
     /// Absent while roles are off.

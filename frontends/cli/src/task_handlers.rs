@@ -16,7 +16,7 @@ use coordinator_core::kinds::backup::BACK_UP;
 use coordinator_core::kinds::child::PREPARE;
 use coordinator_core::kinds::model::{COMBINE, IMPORT, IMPORT_LOGGED};
 use coordinator_core::kinds::pipeline::{CHECK_JOB, DESCRIBE};
-use coordinator_core::kinds::publish::PUBLISH;
+use coordinator_core::kinds::publish::{PUBLISH, STORE_WAIT_PREFIX};
 use coordinator_core::kinds::recommendation::SEND_LOAD;
 use coordinator_core::kinds::{alarm, tuning};
 use sagemaker::ApiOptions;
@@ -73,7 +73,8 @@ async fn publish(options: ApiOptions, publication: Publication) -> Result<(), Ta
     store::publish(&options.store, &options.staging, &publication).await.map_err(|error| {
         // The disk of this host can be full, for example.
         let is_temporary = error.is_retryable() || matches!(error, StoreError::Host { .. });
-        TaskError { message: error.to_string(), is_temporary }
+        let prefix = if error.is_retryable() { STORE_WAIT_PREFIX } else { "" };
+        TaskError { message: format!("{prefix}{error}"), is_temporary }
     })
 }
 

@@ -244,8 +244,10 @@ impl Agent {
     fn begin_setup(&self, start: &Start) -> bool {
         let reason = reason_to_decline(&start.assignment, &self.shared.folders.root());
         let mut setup = Setup::new(&start.assignment);
+        // Another host would start without the results that this one has yet to upload.
+        let holds_results = self.shared.folders.has_pending_upload(&start.task.workload);
         match reason {
-            Some(reason) if start.may_decline => {
+            Some(reason) if start.may_decline && !holds_results => {
                 setup.failure = Some(SetupFailure::Declined);
                 self.shared.ledger.begin_setup(&start.task, setup);
                 self.refuse(&start.task, reason);

@@ -21,6 +21,7 @@ mod layout;
 mod listing;
 pub(crate) mod notes;
 pub(crate) mod pending;
+mod unclaimed;
 mod unsaved;
 mod uploader;
 pub(crate) mod view;
@@ -291,6 +292,11 @@ impl RunFolders {
     pub(crate) fn has_lost(&self, command: &Name, generation: Generation) -> bool {
         let runs = lock(&self.runs);
         runs.iter().any(|(key, it)| key.0 == *command && *lock(&it.run.lost_in) == Some(generation))
+    }
+
+    /// Whether results of a command wait on this host for the store.
+    pub(crate) fn has_pending_upload(&self, command: &Name) -> bool {
+        self.pending.has_record(command)
     }
 
     /// Whether the folder of a command has files that the store lacks.

@@ -23,6 +23,7 @@ use api::spec::command::SourceId;
 use api::{Generation, Name, Rank, TaskId};
 use store::{Entry, Locate, SAVED_CHECKPOINTS, Store, StoreError, StoredFile, Tree, keys};
 
+pub(crate) use self::snapshot::Uploaded;
 use crate::host::procfs::OpenFiles;
 use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View, finished};
 
@@ -66,7 +67,7 @@ pub(crate) struct SavedFiles {
     /// Content that `last` no longer needs.
     dropped: Vec<(Instant, String)>,
     /// A newer generation has begun. It reads nothing more of this one.
-    is_superseded: bool,
+    pub(crate) is_superseded: bool,
     /// Whether objects of earlier generations are left.
     has_former: bool,
     /// A checkpoint has got new content since this was last reset.
@@ -190,6 +191,11 @@ impl SavedFiles {
     /// The model, if an earlier generation has run the program to its end.
     pub(crate) fn finished_model(&self) -> Option<Tree> {
         finished::model(&self.base)
+    }
+
+    /// Why the program runs again although processes of an earlier generation had finished.
+    pub(crate) fn reason_to_run_again(&self) -> Option<&'static str> {
+        finished::reason_to_run_again(&self.base)
     }
 
     /// Changes what the next saves include.

@@ -11,6 +11,8 @@ use crate::kinds::task::TaskType;
 
 /// Packs the results of a workload, and writes them to their addresses.
 pub static PUBLISH: TaskType<Publication, ()> = TaskType::new("publish the results", Weight::Heavy);
+/// Begins the error of an attempt that found the store unavailable or full. Such attempts are repeated without a limit.
+pub const STORE_WAIT_PREFIX: &str = "waiting for the store: ";
 /// How often the continuous outputs of a running command are published.
 const INTERVAL_MS: u64 = 30_000;
 

@@ -340,6 +340,7 @@ impl Leader {
                 .map(|_| workload.key());
         }
         self.stop(draft, &workload);
+        self.stop_publication_wait(draft, &workload);
         if !draft.has_writes() {
             draft.because(format!("`{name}` is not running ({})", workload.phase()));
         }
@@ -489,7 +490,9 @@ impl Leader {
             return Err(Refusal::Conflict(text));
         }
         if workload.has_results_to_publish() {
-            let text = format!("{kind} `{name}` is still publishing its results: try again later");
+            let text = format!(
+                "{kind} `{name}` is still publishing its results: try again later; `cluster stop {name}` ends its wait for the store"
+            );
             return Err(Refusal::Conflict(text));
         }
         records.whole()?;

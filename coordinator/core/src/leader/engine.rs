@@ -66,6 +66,11 @@ impl Leader {
         status.ranks_most = status.ranks_most.max(ranks);
         if let Some(before) = self.index.get(&record.id).filter(|_| !is_served) {
             status.keep_gang(&before.status);
+            // A stop of the ranks must not end the publication's wait for the store, too.
+            let has_just_ended = status.phase.is_terminal() && !before.phase().is_terminal();
+            if has_just_ended && !record.spec.outputs().is_empty() {
+                status.stop_asked = false;
+            }
         }
         // Events are kept in memory, and what was logged can be large.
         let tracking = std::mem::take(&mut status.tracking);
@@ -288,6 +293,17 @@ impl Leader {
                 self.repeat_stop(draft, workload);
             }
             Phase::Stopping | Phase::Stopped | Phase::Succeeded | Phase::Failed => {}
+        }
+    }
+
+    /// Tells the last publication of an ended workload not to wait for the store. One that works still runs to its end.
+    pub(super) fn stop_publication_wait(&mut self, draft: &mut Draft, workload: &Workload) {
+        let is_publishing = workload.phase().is_terminal() && workload.has_results_to_publish();
+        if is_publishing && !workload.status.stop_asked {
+            let mut record = workload.to_record();
+            record.status.stop_asked = true;
+            draft.decided(format!("`{}` no longer waits for the store", workload.id));
+            self.put_unannounced(draft, record);
         }
     }
 

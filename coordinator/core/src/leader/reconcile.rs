@@ -229,6 +229,9 @@ impl Leader {
                 true => self.delete_workload(draft, records, &workload),
                 false => self.stop(draft, &workload),
             }
+            if desired == Desired::Deleted {
+                self.stop_publication_wait(draft, &workload);
+            }
             return Ok(key);
         }
         let (kind, record) = read(records, &key)?;

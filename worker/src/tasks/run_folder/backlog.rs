@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use api::lock;
 use store::{Locate, StoreError};
-use tokio::sync::Mutex as AsyncMutex;
+use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 
 use super::finished::{self, FinishedRank};
 use super::layout::{Layout, Part};
@@ -30,6 +30,8 @@ pub(super) struct Backlog {
     pub(super) is_restore_delayed: AtomicBool,
     /// An earlier generation has run the program to its end.
     pub(super) was_finished: AtomicBool,
+    /// Set when the model of an earlier generation is kept, or need not be (`unclaimed.rs`).
+    pub(super) former_model_checked: OnceCell<()>,
     /// How the processes have ended, once the last save has taken that over.
     pub(super) last_ends: Mutex<Arc<Ends>>,
     finished_ranks: Mutex<Vec<FinishedRank>>,
@@ -171,6 +173,15 @@ impl FolderUse {
         if let Some(upload) = record.take_if(|_| is_saved) {
             self.folders.pending.remove(&upload);
         }
+    }
+
+    /// A later generation has begun elsewhere. Returns whether there are finished results, which the uploader then keeps.
+    pub(super) async fn queue_superseded(&self) -> bool {
+        let mut record = self.run.backlog.record.lock().await;
+        let upload = record.take_if(|upload| finished::has_entries(&upload.snapshot.tree));
+        let Some(upload) = upload else { return false };
+        lock(&self.folders.pending.queue).push(upload);
+        true
     }
 
     /// The last save has failed. Returns whether the worker keeps the results and goes on trying.

@@ -5,14 +5,16 @@
 //! ```text
 //! .finished/g1/ranks/0-of-2    an empty folder for each process that has run to its end
 //! .finished/g1/model           what CLUSTER_MODEL_DIR contained
+//! .finished/incomplete         replaces these if a restarted worker could not upload everything
 //! ```
 
 use std::path::Path;
 
 use api::{Generation, Rank};
-use store::Tree;
+use store::{Entry, Tree};
 
 const FOLDER: &str = ".finished";
+const INCOMPLETE: &str = ".finished/incomplete";
 
 /// A process that has run to its end, without having been asked to stop.
 #[derive(Clone, Copy)]
@@ -37,6 +39,33 @@ pub(crate) fn remove_entries(saved: &mut Tree) {
     saved.entries.retain(|path, _| !Path::new(path).starts_with(FOLDER));
 }
 
+/// Whether a process had run to its end when these files were listed.
+pub(crate) fn has_entries(saved: &Tree) -> bool {
+    saved.entries.contains_key(FOLDER)
+}
+
+/// Records that the results of a finished program cannot be used.
+pub(crate) fn mark_incomplete(saved: &mut Tree) {
+    if has_entries(saved) {
+        remove_entries(saved);
+        saved.entries.extend([FOLDER, INCOMPLETE].map(|path| (path.to_owned(), Entry::Folder)));
+    }
+}
+
+/// Why the program runs again although some or all of its processes had finished.
+pub(crate) fn reason_to_run_again(saved: &Tree) -> Option<&'static str> {
+    if !has_entries(saved) || model(saved).is_some() {
+        return None;
+    }
+    Some(match saved.entries.contains_key(INCOMPLETE) {
+        true => {
+            "a restarted worker could not upload all results, such as a link that leads out of their \
+             folder, and keeps them in its folder `unclaimed`"
+        }
+        false => "only some of its processes were recorded as finished before the stop or restart",
+    })
+}
+
 /// The model, which may be empty, if all processes of a generation have finished.
 pub(crate) fn model(saved: &Tree) -> Option<Tree> {
     let all = saved.folder(FOLDER);
@@ -52,8 +81,6 @@ pub(crate) fn model(saved: &Tree) -> Option<Tree> {
 
 #[cfg(test)]
 mod tests {
-    use store::Entry;
-
     use super::*;
 
     #[test]
@@ -69,6 +96,8 @@ mod tests {
                 }
             }
             assert_eq!(model(&saved).is_some(), subset % 8 == 7 || subset / 8 == 7, "{subset:06b}");
+            let is_partial = subset != 0 && model(&saved).is_none();
+            assert_eq!(reason_to_run_again(&saved).is_some(), is_partial, "{subset:06b}");
         }
     }
 }

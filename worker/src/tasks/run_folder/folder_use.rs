@@ -106,6 +106,8 @@ impl FolderUse {
             tokio::time::sleep(RETRY).await;
         }
         self.run.backlog.is_stored.store(false, Ordering::SeqCst);
+        let keep_model = || Box::pin(self.keep_former_model(checkpoints));
+        self.run.backlog.former_model_checked.get_or_try_init(keep_model).await?;
 
         let folders = Arc::clone(&self.folders);
         // It cannot fail.
@@ -199,6 +201,9 @@ impl FolderUse {
                 Err(error) => self.pause_restore(error).await?,
             }
         };
+        if let Some(reason) = files.reason_to_run_again().filter(|_| !self.is_joining) {
+            notes.add(format!("the program runs again: {reason}"));
+        }
         if let Some(model) = files.finished_model().filter(|_| !self.is_joining) {
             while let Err(error) = model.restore(store, &layout.model(), true).await {
                 self.pause_restore(error).await?;
@@ -224,7 +229,7 @@ impl FolderUse {
         Ok(files)
     }
 
-    async fn pause_restore(&self, error: StoreError) -> Result<(), StoreError> {
+    pub(super) async fn pause_restore(&self, error: StoreError) -> Result<(), StoreError> {
         self.run.backlog.is_restore_delayed.store(true, Ordering::Relaxed);
         pause_or_fail("restore the files of a command", error).await
     }
@@ -334,6 +339,16 @@ impl FolderUse {
             }
         }
         run.backlog.is_stored.store(true, Ordering::SeqCst);
+        if files.as_ref().is_some_and(|files| files.is_superseded) && self.queue_superseded().await
+        {
+            run.notes.add(format!(
+                "the program had finished, but was started again while `{}` was unreachable: that worker \
+                 keeps the files in `{}`",
+                folders.worker,
+                folders.unclaimed().display()
+            ));
+            return saved;
+        }
         if model_of.is_none()
             && ending.is_some_and(|it| it.is_replaceable)
             && run.layout.has_model()

@@ -112,6 +112,14 @@ impl Layout {
         self.root.join(MODEL)
     }
 
+    /// The entries of the command's folder that contain the results.
+    pub(super) fn result_folders(&self) -> Vec<PathBuf> {
+        match self.owner {
+            Owner::Host => vec![self.root.join(SAVED), self.model()],
+            _ => vec![self.root.clone()],
+        }
+    }
+
     /// What becomes a version of the model, unless that is saved with the rest.
     pub(crate) fn of_model(&self) -> Option<Self> {
         let parts = vec![Part::new("", MODEL)];

@@ -12,12 +12,12 @@ use store::StoreError;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
-use super::RunFolders;
 use super::backlog::is_store_error;
 use super::deleted::{Lookup, look_up};
 use super::pending::PendingUpload;
+use super::{RunFolders, finished};
 use crate::tasks::ledger::Ledger;
-use crate::tasks::saved_files::SavedFiles;
+use crate::tasks::saved_files::{SavedFiles, Uploaded};
 use crate::tenant::acting::Acting;
 
 /// Pause between two rounds of attempts.
@@ -51,7 +51,9 @@ pub(crate) async fn upload_queued(
                 (Some(_), None) => continue,
                 (recorded, present) => recorded.is_none() || *recorded == present,
             };
-            let (is_wanted, is_foreign) = match look_up(&mut leader, &token, &task.workload).await {
+            let lookup = look_up(&mut leader, &token, &task.workload).await;
+            let is_deleted = matches!(lookup, Lookup::Deleted);
+            let (is_wanted, is_foreign) = match lookup {
                 Lookup::Unanswered => continue,
                 _ if !is_same_cluster => (false, true),
                 Lookup::Deleted => (false, false),
@@ -63,11 +65,21 @@ pub(crate) async fn upload_queued(
             }
 
             let folder = pending.layout.root.display().to_string();
-            let uploaded =
-                if is_wanted { upload(&folders, pending.clone()).await } else { Ok(false) };
+            let uploaded = if is_wanted {
+                upload(&folders, pending.clone()).await
+            } else {
+                Ok(Uploaded::Nothing)
+            };
+            let must_keep =
+                finished::has_entries(&pending.snapshot.tree) && !is_foreign && !is_deleted;
+            let keep = |reason: &str| drop(folders.keep_results(task, &pending.layout, reason));
             match uploaded {
-                Ok(true) => info!(%task, "uploaded the results of an ended task"),
-                Ok(false) => {
+                Ok(Uploaded::Part) if must_keep => keep("some results cannot be uploaded"),
+                Ok(Uploaded::Nothing) if must_keep => keep("the command has continued elsewhere"),
+                Ok(Uploaded::All | Uploaded::Part) => {
+                    info!(%task, "uploaded the results of an ended task")
+                }
+                Ok(Uploaded::Nothing) => {
                     warn!(%task, folder, "results are not uploaded: their command is gone, or has continued elsewhere")
                 }
                 Err(error) if is_store_error(&error) => {
@@ -77,6 +89,7 @@ pub(crate) async fn upload_queued(
                     folders.pending.note_failure(task, error);
                     continue;
                 }
+                Err(error) if must_keep => keep(&error.to_string()),
                 Err(error) => {
                     warn!(%task, folder, %error, "cannot upload the results of an ended task")
                 }
@@ -94,7 +107,7 @@ pub(crate) async fn upload_queued(
 /// Keeps the results of another cluster, or of an earlier command with the same id, where nothing deletes them.
 fn set_aside(folders: &RunFolders, pending: &PendingUpload) {
     let PendingUpload { task, writer, recorded_ms, layout, .. } = pending;
-    let unclaimed = folders.root.with_file_name("unclaimed");
+    let unclaimed = folders.unclaimed();
     let target = unclaimed.join(format!("{}-{writer}-{recorded_ms}", task.workload));
     match fs::create_dir_all(&unclaimed).and_then(|()| fs::rename(&layout.root, &target)) {
         Ok(()) => {
@@ -106,8 +119,8 @@ fn set_aside(folders: &RunFolders, pending: &PendingUpload) {
     }
 }
 
-/// Makes one attempt. Returns false if a later generation has begun without these results.
-async fn upload(folders: &RunFolders, pending: PendingUpload) -> Result<bool, StoreError> {
+/// Makes one attempt.
+async fn upload(folders: &RunFolders, pending: PendingUpload) -> Result<Uploaded, StoreError> {
     let mut store = folders.stores.of(&pending.task);
     // The command may be deleted during a long wait.
     store.patience = Duration::ZERO;

@@ -9,19 +9,28 @@ use super::SavedFiles;
 use crate::tasks::run_folder::pending::{PendingUpload, Snapshot};
 use crate::tasks::run_folder::{Listing, finished};
 
+/// How much of the recorded files the store has got.
+pub(crate) enum Uploaded {
+    All,
+    /// Some were incomplete or could not be listed.
+    Part,
+    /// The command is gone, or a later generation has begun without them.
+    Nothing,
+}
+
 impl SavedFiles {
-    /// Stores the recorded files. Returns false if a later generation has begun without them.
+    /// Stores the recorded files.
     pub(crate) async fn save_pending(
         store: Store,
         pending: PendingUpload,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<Uploaded, StoreError> {
         let PendingUpload { task, generation, writer, layout, snapshot, .. } = pending;
         let task = TaskId { generation, ..task };
         let command = &task.workload;
 
         let trees = store.list(&keys::files_trees(command)).await?;
         if trees.iter().any(|tree| keys::parse_files(command, &tree.key) > Some(generation)) {
-            return Ok(false);
+            return Ok(Uploaded::Nothing);
         }
 
         let mut files = Self::empty(&store, &task, &writer, &layout);
@@ -33,11 +42,11 @@ impl SavedFiles {
         if let Some(key) = newest {
             files.last = Tree::read(&store, &key).await?;
         }
-        files.save_snapshot(snapshot).await?;
-        Ok(!files.is_superseded)
+        let uploaded = files.save_snapshot(snapshot).await?;
+        Ok(if files.is_superseded { Uploaded::Nothing } else { uploaded })
     }
 
-    async fn save_snapshot(&mut self, snapshot: Snapshot) -> Result<(), StoreError> {
+    async fn save_snapshot(&mut self, snapshot: Snapshot) -> Result<Uploaded, StoreError> {
         let Snapshot { mut tree, mut incomplete, has_omissions } = snapshot;
         let on_disk = Listing::of(&self.layout, None, &self.notes).await?;
 
@@ -67,7 +76,7 @@ impl SavedFiles {
         // If anything is missing, the program must run again, and may need the checkpoint that it has deleted.
         let is_whole = incomplete.is_empty() && !has_omissions;
         if !is_whole {
-            finished::remove_entries(&mut tree);
+            finished::mark_incomplete(&mut tree);
         }
         for (path, stored) in &self.last.entries {
             let stays = match tree.entries.get(path) {
@@ -78,7 +87,8 @@ impl SavedFiles {
                 tree.entries.insert(path.clone(), stored.clone());
             }
         }
-        self.write(tree, &content, false).await
+        self.write(tree, &content, false).await?;
+        Ok(if is_whole { Uploaded::All } else { Uploaded::Part })
     }
 }
 
