@@ -148,7 +148,7 @@ fn commands_leave_a_host_without_the_mount_and_it_is_cordoned() {
 }
 
 #[test]
-fn only_a_script_waits_and_only_for_a_host_that_has_its_folder() {
+fn only_a_script_waits_for_a_busy_host() {
     let Some(hosts) = Hosts::start(WITHOUT_MOUNT) else { return };
     let wait_for = |job: &str, phase: &str, generation: u64| {
         eventually(phase, || {
@@ -157,14 +157,7 @@ fn only_a_script_waits_and_only_for_a_host_that_has_its_folder() {
         });
     };
 
-    // Nothing shows that the busy host has the folder.
-    hosts.run_in_folder("--name other --detach -- tail rows.csv -f").expect_code(0);
-    wait_for("other", "running", 2);
-    hosts.run_in_folder("--name missing -- ./missing").expect_code(127);
-    common::does(&hosts.config, "stop other");
-    wait_for("other", "stopped", 2);
-
-    hosts.run_in_folder("--name long --detach -- sh sleep.sh 600").expect_code(0);
+    hosts.run_in_folder("--name long --detach -- tail rows.csv -f").expect_code(0);
     wait_for("long", "running", 2);
     hosts.run_in_folder("--name script --detach -- sh sleep.sh 0").expect_code(0);
     wait_for("script", "queued", 1);

@@ -134,7 +134,7 @@ impl Leader {
         }
 
         // The command might have worked without its folder, so the host is not to blame.
-        if is_missing_folder(kind, &error_message(cause)) && workload.script_folder().is_none() {
+        if is_missing_folder(kind, &error_message(cause)) && !workload.needs_shared_folder() {
             return;
         }
 
@@ -212,11 +212,7 @@ impl Leader {
         }
         let failure = first?;
 
-        // A script that has failed without its folder must not wait for a busy host, which may lack it too.
-        let is_hopeless = attempts.is_forced
-            && workload.script_folder().is_some()
-            && !self.has_better_hosts(workload, &attempts);
-        let Some(attempts) = self.next_attempt(workload, attempts).filter(|_| !is_hopeless) else {
+        let Some(attempts) = self.next_attempt(workload, attempts) else {
             for worker in self.workers.values_mut() {
                 worker.health.cordon.forget(&workload.id);
             }
@@ -344,7 +340,8 @@ impl Leader {
         if workload.needs_place()
             && workload.gang().is_empty()
             && let Some(relaxed) = allow_missing_folder(&attempts)
-            && !self.has_better_hosts(workload, &attempts)
+            && !workload.needs_shared_folder()
+            && !self.fits_on_other_hosts(workload, &attempts)
         {
             attempts = relaxed;
         }

@@ -1,7 +1,7 @@
 //! Decides how long a command avoids the hosts that lack its shared working folder.
 //!
-//! A worker can only guess that a command needs the folder: `out.txt` may be an output. And a busy host may lack the folder
-//! too. So the command moves to free hosts, but only a script waits, and only for a host that runs scripts from that folder.
+//! A worker can only guess that a command needs the folder: `out.txt` may be an output. So a command moves to a free
+//! host, but only a script waits for a busy one.
 
 use std::path::Path;
 
@@ -47,31 +47,22 @@ fn runs_script_in(argv: &[String], folder: &Path) -> bool {
 }
 
 impl Workload {
-    /// The shared working folder, if the command cannot start without it.
-    pub(super) fn script_folder(&self) -> Option<&Path> {
-        let Spec::Command(command) = &self.spec else { return None };
-        let folder = command.folder.as_deref()?;
-        (command.source.is_none() && runs_script_in(&command.argv, folder)).then_some(folder)
+    /// Whether this is a command that cannot start without its shared working folder.
+    pub(super) fn needs_shared_folder(&self) -> bool {
+        let Spec::Command(command) = &self.spec else { return false };
+        let Some(folder) = command.folder.as_deref() else { return false };
+        command.source.is_none() && runs_script_in(&command.argv, folder)
     }
 }
 
 impl Leader {
-    /// Whether the hosts that are free, or that run scripts from the same folder, are enough for a queued command.
-    pub(super) fn has_better_hosts(&self, workload: &Workload, attempts: &SetupAttempts) -> bool {
-        let mut rooms = self.rooms_soon();
-        if let Some(folder) = workload.script_folder() {
-            if self.awaits_workers() {
-                return true;
-            }
-            for other in self.index.placed().filter(|other| other.script_folder() == Some(folder)) {
-                for place in other.gang() {
-                    if let Some(worker) = self.workers.get(&place.worker) {
-                        rooms.insert(place.worker.clone(), self.room_of(worker));
-                    }
-                }
-            }
-        }
-
+    /// Whether the hosts that have not declined a queued command have enough free slots for it.
+    pub(super) fn fits_on_other_hosts(
+        &self,
+        workload: &Workload,
+        attempts: &SetupAttempts,
+    ) -> bool {
+        let rooms = self.rooms_soon();
         let asks = Asks { excluded: attempts.excluded_workers(), ..workload.asks().clone() };
         let slots = rooms.values().map(|room| room.fits(&asks)).fold(0, u32::saturating_add);
         slots >= workload.tasks().0
