@@ -5,6 +5,7 @@
 //! owners/first              the mark of the only cluster whose ids have no tag
 //! owners/jobs/ID            the mark of the cluster that owns `jobs/ID`, if that id is a plain name
 //! owners/kept/MARK/PROJECT  says that the files of a project, which that cluster has removed, are still in place
+//! owners/upgraded/MARK      says that this cluster has ids from an earlier release, which claimed none
 //! owners/heartbeats/MARK    rewritten by the leader of that cluster
 //! ```
 //!
@@ -22,6 +23,7 @@ use crate::store::{Store, with_retries};
 const MARKS: &str = "clusters";
 const FIRST_CLUSTER: &str = "owners/first";
 const CLAIMS: &str = "owners/jobs";
+const UPGRADED: &str = "owners/upgraded";
 const HEARTBEATS: &str = "owners/heartbeats";
 /// The folders in which two clusters could choose the same keys.
 const CONTESTED_FOLDERS: [&str; 4] = ["jobs", "imported", "pipelines", keys::SOURCES];
@@ -114,6 +116,16 @@ pub async fn claimed_ids(store: &Store) -> Result<Vec<String>, StoreError> {
     list_names(store, CLAIMS).await
 }
 
+/// Notes that a cluster has written to the store with an earlier release.
+pub async fn mark_upgraded(store: &Store, mark: &str) -> Result<(), StoreError> {
+    store.put(&format!("{UPGRADED}/{mark}"), mark.to_owned().into()).await
+}
+
+/// Whether another cluster has called [`mark_upgraded`].
+pub async fn has_other_upgraded(store: &Store, own_mark: &str) -> Result<bool, StoreError> {
+    Ok(list_names(store, UPGRADED).await?.iter().any(|mark| mark != own_mark))
+}
+
 fn kept_project_key(mark: &str, project: &str) -> String {
     format!("owners/kept/{mark}/{project}")
 }
@@ -131,6 +143,7 @@ pub async fn is_project_kept(store: &Store, mark: &str, project: &str) -> Result
 /// Removes the mark and the heartbeat of a cluster whose objects were deleted.
 pub async fn forget_cluster(store: &Store, mark: &str) -> Result<(), StoreError> {
     store.delete(&Heartbeat::key(mark)).await?;
+    store.delete(&format!("{UPGRADED}/{mark}")).await?;
     store.delete(&format!("{MARKS}/{mark}")).await
 }
 

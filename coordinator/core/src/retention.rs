@@ -72,6 +72,8 @@ pub struct Retention {
     /// The newest generation in the records. A later generation may begin at an earlier step, if the newest
     /// checkpoint is damaged.
     known: Generation,
+    /// Whether the job has ended.
+    pub has_ended: bool,
 }
 
 impl Retention {
@@ -130,7 +132,8 @@ impl Retention {
         }
         records.sound().map_err(|fault| fault.about(KIND_JOB, job.as_str()))?;
         let models = is_job.then_some(models);
-        Ok(Some(Self { recorded, newest, window, models, cleared, known }))
+        let has_ended = status.phase.is_terminal();
+        Ok(Some(Self { recorded, newest, window, models, cleared, known, has_ended }))
     }
 
     /// The key and the hash of each recorded manifest.

@@ -32,7 +32,7 @@ use self::deletions::Deletions;
 pub(crate) use self::deletions::note_of;
 use crate::flight::drop_old_flights;
 use crate::leader::attempts::{AttemptError, in_time, retry};
-use crate::leader::shared_store::ownership::{is_foreign, is_shared};
+use crate::leader::shared_store::ownership::{is_contested, is_foreign, is_shared};
 
 /// Jobs whose garbage is collected at once: deletions must not slow down those who write to the store.
 const COLLECTIONS_AT_ONCE: usize = 4;
@@ -263,6 +263,14 @@ impl Shared {
         if in_time(LIST_WAIT, is_foreign(&self.store, own.as_ref(), job.as_str())).await? {
             return Ok(());
         }
+        // A job that still runs would fill the store without its collections.
+        let has_ended = retention.as_ref().is_none_or(|retention| retention.has_ended);
+        if has_ended
+            && in_time(LIST_WAIT, is_contested(&self.store, own.as_ref(), job.as_str())).await?
+        {
+            return Ok(());
+        }
+
         let found = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
         let may_go = |found: &StoredCheckpoint| {
             let StoredCheckpoint { step, generation, is_complete, .. } = *found;
@@ -359,10 +367,17 @@ impl Shared {
 async fn delete_folder(shared: &Shared, folder: &str) -> Result<(), AttemptError> {
     let store = &shared.store;
     let own = Ownership::of(&(shared.records)());
-    if let Some(id) = keys::workload_id(folder)
-        && in_time(LIST_WAIT, is_foreign(store, own.as_ref(), id)).await?
-    {
-        return Ok(());
+    if let Some(id) = keys::workload_id(folder) {
+        if in_time(LIST_WAIT, is_foreign(store, own.as_ref(), id)).await? {
+            return Ok(());
+        }
+        if in_time(LIST_WAIT, is_contested(store, own.as_ref(), id)).await? {
+            warn!(
+                "`{folder}` stays in the store, because an earlier release wrote it and another cluster may use the \
+                 same folder: delete it by hand if none does"
+            );
+            return Ok(());
+        }
     }
 
     let stays = move |key: &str| own.as_ref().is_some_and(|own| !own.may_delete(key));

@@ -182,6 +182,37 @@ async fn only_what_nobody_needs_is_deleted() {
     }
 }
 
+#[tokio::test]
+async fn an_id_of_an_earlier_release_keeps_its_files_while_the_store_has_another_cluster() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let root = folder.path();
+    let store = store(root);
+    store.put("clusters/bbbbbbbb", "".into()).await.expect("written");
+    place(root, &job(), 10, 1, true);
+    place(root, &job(), 30, 3, true);
+
+    let own =
+        Ownership { mark: "aaaaaaaa".into(), has_unowned_objects: true, ..Ownership::default() };
+    let mut records = records(&job(), Phase::Succeeded, 3, false, &[(30, 3)]);
+    records.apply(2, &Transaction { writes: vec![own.write()], ..Transaction::default() });
+    let shared_records = Arc::new(records.clone());
+    let gc = GarbageCollector::new(store.clone(), move || Arc::clone(&shared_records));
+
+    collect_garbage(root, records.clone(), Some(3)).await;
+    delete_folder(&gc.0, &keys::checkpoints(&job())).await.expect("skipped");
+    assert_eq!(left(root, &job()), [(10, 1), (30, 3)]);
+
+    // The first of two clusters without a mark learns of the second only when that is upgraded.
+    let first = Ownership { is_first: true, has_unowned_objects: false, ..own };
+    assert!(!is_contested(&store, Some(&first), "digits").await.expect("answered"));
+    store::ownership::mark_upgraded(&store, "bbbbbbbb").await.expect("written");
+    assert!(is_contested(&store, Some(&first), "digits").await.expect("answered"));
+
+    store::ownership::forget_cluster(&store, "bbbbbbbb").await.expect("deleted");
+    collect_garbage(root, records, Some(3)).await;
+    assert_eq!(left(root, &job()), [(30, 3)]);
+}
+
 /// Makes a checkpoint whose manifest refers to the shards that `place` makes for other checkpoints.
 fn place_referring(root: &Path, step: u64, former: &[u64]) {
     place(root, &job(), step, 3, true);

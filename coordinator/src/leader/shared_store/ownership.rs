@@ -7,7 +7,7 @@ use api::records::KIND_NAME;
 use coordinator_core::Records;
 use coordinator_core::kinds::KINDS;
 use coordinator_core::moved::Base;
-use coordinator_core::ownership::Ownership;
+use coordinator_core::ownership::{Ownership, has_tag};
 use store::{Store, StoreError, ownership};
 use tracing::warn;
 
@@ -49,6 +49,10 @@ async fn read_from_store(
     mark: &str,
     has_written_here: bool,
 ) -> Result<Ownership, StoreError> {
+    if has_written_here {
+        ownership::mark_upgraded(store, mark).await?;
+    }
+
     let others = ownership::other_clusters(store, mark).await?;
     let first = ownership::first_cluster(store).await?;
     let has_unowned_objects = first.is_none()
@@ -97,6 +101,25 @@ pub(crate) async fn is_foreign(
     let is_numbered = id.rsplit('-').next().is_some_and(|word| word.parse::<u64>().is_ok());
     let Some(own) = own.filter(|_| !is_numbered) else { return Ok(false) };
     Ok(ownership::id_owner(store, id).await?.is_some_and(|owner| owner != own.mark))
+}
+
+/// Whether another cluster may have files below the id of one of our workloads. Earlier releases claimed no ids, so two of
+/// their clusters could both use one.
+pub(crate) async fn is_contested(
+    store: &Store,
+    own: Option<&Ownership>,
+    id: &str,
+) -> Result<bool, StoreError> {
+    let Some(own) = own else { return Ok(false) };
+    if has_tag(&format!("jobs/{id}"), own.tag()) || ownership::id_owner(store, id).await?.is_some()
+    {
+        return Ok(false);
+    }
+
+    // A cluster of db08755 has a mark even before its upgrade. Those of earlier releases are invisible until theirs.
+    let has_older_cluster =
+        own.has_unowned_objects && !ownership::other_clusters(store, &own.mark).await?.is_empty();
+    Ok(has_older_cluster || ownership::has_other_upgraded(store, &own.mark).await?)
 }
 
 /// Whether other clusters may need the objects that all share, such as source folders.
