@@ -142,7 +142,7 @@ fn print_remarks(remarks: &learners::Remarks) {
 fn warn_of_forgotten(tokens: u64) {
     if tokens > 0 {
         eprintln!(
-            "warning: the context was full: the model has written the end without the first {tokens} tokens"
+            "warning: the context was full: by the end, the model no longer saw the first {tokens} tokens"
         );
     }
 }

@@ -254,6 +254,11 @@ impl Launcher<'_> {
             text.push_str(&format!("\nmodel: {}", output::cell(&address)));
         }
         output::result(self.global, &document, &text);
+        if matches!(spec, Spec::Command(_)) {
+            eprintln!(
+                "note: --resume does not compare code; leave it out to run an edited program"
+            );
+        }
         Ok(())
     }
 }
