@@ -5,6 +5,7 @@ pub mod archive;
 mod blocking;
 pub mod broker;
 pub mod buckets;
+pub mod capture_owner;
 mod channels;
 mod cloud;
 mod command;

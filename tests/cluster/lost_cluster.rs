@@ -231,6 +231,46 @@ fn records_with_the_same_names_share_no_objects() {
 }
 
 #[test]
+fn monitors_of_the_same_name_check_only_their_own_requests() {
+    let folder = &*scratch();
+    let code = write_script(folder);
+    let rows: String = (0..200).map(|row| format!("{}\n", row % 10)).collect();
+    fs::write(folder.join("rows.csv"), format!("x\n{rows}")).expect("written");
+    fs::write(code.join("row.csv"), "4").expect("written");
+    let create =
+        format!("monitor create web --baseline {}/rows.csv --min-rows 1", folder.display());
+
+    let clusters = ["first", "second"].map(|name| start_cluster(folder, name, ""));
+    let request_counts = [2, 3];
+    for (_, at) in &clusters {
+        ask(at, &["run", "--name", "doubles", "--", "sh", "-c", DOUBLES]).expect_code(0);
+        does(at, "deploy doubles --name web --capture 100");
+        does(at, &create);
+    }
+    for ((_, at), count) in clusters.iter().zip(request_counts) {
+        for _ in 0..count {
+            run_in(&code, at, "predict web --input row.csv").expect_code(0);
+        }
+    }
+    let files = folder.join("store/buckets/cohort");
+    eventually("the captured requests", || {
+        let captures = files.join("capture/web");
+        let contents = captures.exists().then(|| contents_below(&captures))?;
+        let lines = contents.values().flatten().filter(|byte| **byte == b'\n').count();
+        (lines == 5).then_some(())
+    });
+
+    for ((_, at), count) in clusters.iter().zip(request_counts) {
+        let checked = ask_line(at, "monitor run web");
+        let text = checked.stdout + &checked.stderr;
+        assert!(text.contains(&format!("in {count} rows")), "{text}");
+    }
+    let subfolders = fs::read_dir(files.join("monitors/web/web")).expect("a folder").flatten();
+    let windows = subfolders.filter(|it| it.file_name().to_string_lossy().starts_with("windows"));
+    assert_eq!(windows.count(), 2);
+}
+
+#[test]
 fn local_runs_leave_the_store_of_an_earlier_release_alone() {
     let folder = &*scratch();
     let code = write_script(folder);

@@ -69,7 +69,12 @@ pub fn files_key(store: &str) -> &'static str {
     if store.starts_with("file://") { "buckets/cohort" } else { "files" }
 }
 
-/// The address under which users know that folder.
+/// The default address of one of a project's folders, such as `capture`.
+pub(crate) fn default_folder_uri(store: &str, project: &str, folder: &str) -> String {
+    format!("{}/{}", files_uri(store), api::records::place(project, folder))
+}
+
+/// The address under which users know the folder of [`files_key`].
 fn files_uri(store: &str) -> String {
     if store.starts_with("s3://") { format!("{store}/files") } else { format!("s3://{OWN_BUCKET}") }
 }

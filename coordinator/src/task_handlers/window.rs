@@ -13,6 +13,7 @@ use coordinator_core::kinds::transform::Captured;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use store::buckets::{find_keys, path_of, split};
+use store::capture_owner::is_foreign;
 use store::{Bucket, Buckets, Inputs, Outputs, Store, StoreError};
 
 /// A file is found if it appears within this time after its hour.
@@ -28,16 +29,26 @@ type Hash = [u8; 12];
 /// The names of files below an address, each after its hour. So the oldest come first.
 type Files = BTreeSet<(u64, String)>;
 
-/// The manifests of a window. It blocks.
-pub async fn cut(section: &StoreSection, window: &Window) -> Result<Gathered, StoreError> {
+/// The manifests of a window. With a `mark`, it lists no requests of other clusters. It blocks.
+pub async fn cut(
+    section: &StoreSection,
+    window: &Window,
+    mark: Option<&str>,
+) -> Result<Gathered, StoreError> {
     let Window { source, labels, start_ms, end_ms, manifests, .. } = window;
     let (now, own) = (api::now_ms(), BTreeSet::from([String::new()]));
     // The clock of a replica can be ahead.
     let until = now + HOUR_MS;
+    let list_requests = async |from_ms, to_ms| {
+        let mut files = list(section, &source.uri, &source.folders, from_ms, to_ms).await?;
+        files.retain(|(_, name)| mark.is_none_or(|mark| !is_foreign(name, mark)));
+        Ok::<_, StoreError>(files)
+    };
+
     let mut gathered = Gathered::default();
     let (data, labelled) = match (&window.selects, labels) {
         (Selects::Hours, _) => {
-            let data = list(section, &source.uri, &source.folders, *start_ms, *end_ms).await?;
+            let data = list_requests(*start_ms, *end_ms).await?;
             gathered.files = data.len() as u64;
             match labels {
                 Some(uri) => (data, list(section, uri, &own, *start_ms, until).await?),
@@ -45,9 +56,10 @@ pub async fn cut(section: &StoreSection, window: &Window) -> Result<Gathered, St
             }
         }
         (Selects::New { cursor, folder, labels_within_ms }, _) => {
-            let (uri, folders) =
-                labels.as_ref().map_or((&source.uri, &source.folders), |uri| (uri, &own));
-            let listed = list(section, uri, folders, cursor.hour_ms, until).await?;
+            let listed = match labels {
+                Some(uri) => list(section, uri, &own, cursor.hour_ms, until).await?,
+                None => list_requests(cursor.hour_ms, until).await?,
+            };
             let store = Store::open(section, &section.uri)?;
             let (new, hour_ms, seen) =
                 choose(listed, cursor.hour_ms, &read(&store, cursor).await?, now);
@@ -61,7 +73,7 @@ pub async fn cut(section: &StoreSection, window: &Window) -> Result<Gathered, St
                     // A label can be here before its request.
                     tokio::time::sleep(Duration::from_millis(SETTLE_MS)).await;
                     let since = oldest.saturating_sub(*labels_within_ms);
-                    (list(section, &source.uri, &source.folders, since, until).await?, new)
+                    (list_requests(since, until).await?, new)
                 }
             }
         }

@@ -14,6 +14,7 @@ use futures::StreamExt;
 use gateway::Intake;
 use store::StoreError;
 use store::buckets::split;
+use store::capture_owner::marked_uuid;
 use store::objects::Objects;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -66,6 +67,7 @@ impl Writer {
 
 async fn run(capture: Arc<Capture>, store: StoreSection, stop: CancellationToken) {
     let (mut files, objects, mut said) = (VecDeque::new(), Objects::of(&store), None);
+    let mark = store.mark.as_deref().unwrap_or_default();
     loop {
         for _ in 0..LOOKS_MAX {
             if timeout(LOOK, stop.cancelled()).await.is_ok()
@@ -76,7 +78,7 @@ async fn run(capture: Arc<Capture>, store: StoreSection, stop: CancellationToken
         }
         let is_last = stop.is_cancelled();
         let exchanges = std::mem::take(&mut *lock(&capture.waiting)).exchanges;
-        files.extend(files_of(&capture, exchanges).await);
+        files.extend(files_of(&capture, exchanges, mark).await);
         let to = capture.settings.destination();
         let failure = write(&capture, &store.uri, &objects, &mut files).await.err();
         let failure = failure.map(|error| error.to_string());
@@ -125,7 +127,7 @@ fn destination(settings: &Settings, store_uri: &str) -> Result<String, StoreErro
 }
 
 /// One file for each hour in which the requests were answered.
-async fn files_of(capture: &Capture, mut exchanges: Vec<Exchange>) -> Vec<File> {
+async fn files_of(capture: &Capture, mut exchanges: Vec<Exchange>, mark: &str) -> Vec<File> {
     let random = || u128::from(capture.random()) << 64 | u128::from(capture.random());
     let time = |ms: u64| DateTime::<Utc>::from_timestamp_millis(ms as i64).unwrap_or_default();
     let mut files = Vec::new();
@@ -151,7 +153,8 @@ async fn files_of(capture: &Capture, mut exchanges: Vec<Exchange>) -> Vec<File> 
             );
             requests += 1;
         }
-        let name = name(&first, &String::from_utf8_lossy(&line::uuid(random())));
+        let id = marked_uuid(&String::from_utf8_lossy(&line::uuid(random())), mark);
+        let name = name(&first, &id);
         files.extend((requests > 0).then(|| File { name, requests, content: content.into() }));
     }
     files
@@ -195,7 +198,7 @@ mod tests {
         let capture = Capture::new(Settings { folder: "e/v".into(), ..Settings::default() });
         let at = |time_ms| Exchange { time_ms, ..Exchange::default() };
         let exchanges = [HOUR_MS - 2, HOUR_MS - 1, HOUR_MS].map(at).into();
-        let mut files = VecDeque::from(files_of(&capture, exchanges).await);
+        let mut files = VecDeque::from(files_of(&capture, exchanges, "").await);
         let names = Vec::from_iter(files.iter().map(|file| file.name.clone()));
         assert!(names[0].starts_with("1970/01/01/00/59-59-998-"), "{names:?}");
         assert!(names[1].starts_with("1970/01/01/01/00-00-000-"), "{names:?}");

@@ -49,7 +49,9 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
         Outputs::open(uri, section).map_err(of_store)?;
     }
     let mut gathered = match &input.window {
-        Some(window) => window::cut(section, window).await.map_err(of_store)?,
+        Some(window) => {
+            window::cut(section, window, input.mark.as_deref()).await.map_err(of_store)?
+        }
         None => Gathered::default(),
     };
     if let Buckets::Folder(all) = &options.buckets {

@@ -18,6 +18,7 @@ use crate::kinds::schedule::in_utc;
 use crate::kinds::task::TaskType;
 use crate::kinds::view::View;
 use crate::kinds::{pipeline, publish};
+use crate::moved::{Base, default_folder_uri};
 use crate::text::clip;
 use crate::transaction::RecordKey;
 
@@ -97,7 +98,13 @@ fn start(
         .retain(|name, it| it.starts_with("s3://") && !spec.command.selections.contains_key(name));
     let user = gets_keys.then(|| record.owner.clone());
     let are_keys_optional = gets_keys && spec.model.is_none();
-    let gather = Gather { window, channels, user, are_keys_optional, output };
+
+    // Clusters may share an explicit address on purpose.
+    let default_capture = default_folder_uri(view.store, &record.project, "capture");
+    let reads_default = window.as_ref().is_some_and(|window| window.source.uri == default_capture);
+    let mark = Base::of(view.records()).filter(|_| reads_default).map(|base| base.mark);
+
+    let gather = Gather { window, mark, channels, user, are_keys_optional, output };
     let Some(gathered) = ask(&GATHER, &gather, view, plan)? else {
         status.reason = "gathering its inputs".into();
         return Ok(None);

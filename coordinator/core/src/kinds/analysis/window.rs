@@ -102,6 +102,9 @@ pub struct Cursor {
 pub struct Gather {
     /// Its files.
     pub window: Option<Window>,
+    /// The cluster's mark, if the window leaves out what other clusters have captured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mark: Option<String>,
     /// The user in whose name it calls its model.
     pub user: Option<String>,
     /// The command also runs without that user's keys.

@@ -22,6 +22,8 @@ use crate::kinds::schedule::in_utc;
 use crate::kinds::starter::{Overlap, Pass};
 use crate::kinds::trigger::{self, Target, Trigger, TriggerSpec, Watch};
 use crate::kinds::view::View;
+use crate::moved::default_folder_uri;
+use crate::ownership::cluster_tag;
 use crate::text::clip;
 use crate::transaction::RecordKey;
 
@@ -76,6 +78,14 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &View<'_>) -> Plan
 /// The folder in the store with the lists of the files that it has seen.
 fn folder(monitor: &RecordOf<Monitor>) -> String {
     format!("monitors/{}-{}", monitor.id, monitor.created_ms)
+}
+
+/// What keeps this monitor's files apart from those of its namesake in another cluster. An explicit output gets none.
+fn cluster_suffix(monitor: &RecordOf<Monitor>, view: &View<'_>) -> String {
+    let is_default =
+        monitor.spec.output == default_folder_uri(view.store, &monitor.project, "monitors");
+    let tag = cluster_tag(view.records());
+    if is_default && !tag.is_empty() { format!("-{tag}") } else { String::new() }
 }
 
 fn lacks_baseline(spec: &MonitorSpec, status: &MonitorStatus) -> bool {
@@ -190,6 +200,7 @@ fn start(
     endpoint: Option<&EndpointRecord>,
     view: &View<'_>,
 ) -> Option<Apply> {
+    let suffix = cluster_suffix(record, view);
     let (seen, now) = (folder(record), view.now.0);
     let (spec, status) = (&record.spec, &mut record.status);
     // A command whose name ends with a number would get another id.
@@ -213,7 +224,7 @@ fn start(
     let is_baseline = lacks_baseline(spec, status);
     let analysis = if let Some(baseline) = spec.baseline.as_ref().filter(|_| is_baseline) {
         status.failure.is_none().then_some(())?;
-        let output = Some(format!("{root}/baselines/{name}"));
+        let output = Some(format!("{root}/baselines/{name}{suffix}"));
         let plain = AnalysisSpec::of(baseline.command.clone());
         model(baseline.asks_model).map(|model| AnalysisSpec { model, output, ..plain })
     } else {
@@ -243,12 +254,12 @@ fn start(
             source: status.source.clone().unwrap_or_default(),
             labels: spec.labels.clone(),
             selects,
-            manifests: format!("{root}/windows"),
+            manifests: format!("{root}/windows{suffix}"),
             metric,
         };
         let mut command = spec.command.clone();
         command.channels.extend(status.baseline.clone().map(|(_, uri)| (BASELINE.into(), uri)));
-        let (output, window) = (Some(format!("{root}/{}", place(time_ms))), Some(window));
+        let (output, window) = (Some(format!("{root}/{}", place(time_ms, &suffix))), Some(window));
         let plain = AnalysisSpec { output, window, ..AnalysisSpec::of(command) };
         model(spec.asks_model).map(|model| AnalysisSpec { model, ..plain })
     };
@@ -316,11 +327,16 @@ fn take_due(spec: &MonitorSpec, status: &mut MonitorStatus, now: u64) -> Option<
 }
 
 /// The folder for the results of a run: that of its hour, as in SageMaker, or one of its own.
-fn place(time_ms: u64) -> String {
+fn place(time_ms: u64, suffix: &str) -> String {
     let (hour, rest) = (hour_folder(time_ms), time_ms % HOUR_MS);
-    match (hour.rsplit_once('/'), rest) {
-        (Some((day, hour)), 1..) => {
-            format!("{day}/T{hour}{:02}{:02}.{:03}", rest / 60_000, rest / 1_000 % 60, rest % 1_000)
+    match hour.rsplit_once('/') {
+        Some((day, hour)) if rest > 0 || !suffix.is_empty() => {
+            format!(
+                "{day}/T{hour}{:02}{:02}.{:03}{suffix}",
+                rest / 60_000,
+                rest / 1_000 % 60,
+                rest % 1_000
+            )
         }
         _ => hour,
     }

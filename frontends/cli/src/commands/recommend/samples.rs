@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use api::config::StoreSection;
 use api::ids::ModelId;
+use api::protocol::command::{Command, Recorded};
 use api::protocol::query::Query;
 use api::records::KIND_ENDPOINT;
 use base64::Engine;
@@ -13,7 +14,9 @@ use client::ClusterClient;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, State};
 use coordinator_core::kinds::recommendation::{SAMPLE_BYTES_MAX, Samples};
+use coordinator_core::ownership::Ownership;
 use serde_json::Value;
+use store::capture_owner::is_foreign;
 use store::{Buckets, Inputs};
 
 use crate::commands::models;
@@ -50,6 +53,7 @@ pub(super) async fn usual(
     store: &StoreSection,
     model: &ModelId,
 ) -> Result<Samples> {
+    let mark = cluster_mark(client).await;
     let query = Query { kinds: vec![KIND_ENDPOINT.into()], ..Query::default() };
     for endpoint in client.query_all::<EndpointRecord>(query).await? {
         let variants = endpoint
@@ -60,7 +64,7 @@ pub(super) async fn usual(
             .filter(|it| coordinator_core::full_name::same(&it.spec.model.name, &model.name));
         for place in variants.filter_map(|it| Some(it.spec.serving.capture.as_ref()?.destination()))
         {
-            if let Some(samples) = captured(store, &place).await {
+            if let Some(samples) = captured(store, &place, mark.as_deref()).await {
                 eprintln!("using {} from {place}", api::count(samples.bodies.len(), "request"));
                 return Ok(samples);
             }
@@ -87,13 +91,21 @@ pub(super) async fn usual(
     Ok(Samples { content_type: content_type.into(), bodies: vec![STANDARD.encode(body)] })
 }
 
+/// `None`: the leader runs an earlier release, or the user may not read the mark.
+async fn cluster_mark(client: &ClusterClient) -> Option<String> {
+    let list = Command::List { kind: Ownership::KIND.to_owned(), id_prefix: String::new() };
+    let mut found: Vec<Recorded<Ownership>> = client.execute(&list).await.ok()?;
+    Some(found.pop()?.record.mark)
+}
+
 /// The requests in the newest file that has any.
-async fn captured(store: &StoreSection, place: &str) -> Option<Samples> {
+async fn captured(store: &StoreSection, place: &str, mark: Option<&str>) -> Option<Samples> {
     // A bucket that nothing was written to yet must not be looked for in AWS.
     if !Buckets::at(store, place).accepts(place) {
         return None;
     }
     let (inputs, mut files) = Inputs::list(&format!("{place}/"), None, store).await.ok()?;
+    files.retain(|(name, _)| mark.is_none_or(|mark| !is_foreign(name, mark)));
     files.sort_by(|a, b| b.0.cmp(&a.0));
     for (_, file) in files.iter().take(FILES_MAX) {
         let content = inputs.read(file, 0..file.bytes.min(READ_BYTES_MAX)).await.ok()?;
