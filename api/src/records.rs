@@ -299,7 +299,7 @@ pub struct JobStatus {
     /// Addresses of the replicas of an endpoint that accept requests.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replicas: BTreeMap<Rank, SocketAddr>,
-    /// Those of `replicas` whose workers have not connected to a new leader yet. They still get requests, but may be dead.
+    /// The replicas whose workers have not connected to a new leader yet. They still get requests, but may be dead.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unconfirmed: BTreeSet<Rank>,
     /// Where the coordinators reach an app, from when its program is ready until it has ended.
@@ -598,7 +598,7 @@ pub enum WorkerState {
     Avoided,
     /// Its host is being checked: its tasks continue, and it gets no new ones.
     Checking,
-    /// Its host failed its check, or is cordoned because setups keep failing there. It is tried again later.
+    /// The worker's host failed its check, or is cordoned because setups keep failing there. It is tried again later.
     Unhealthy,
     /// It has stopped answering without notice. Only the list of all workers has this state.
     Lost,

@@ -41,7 +41,7 @@ pub async fn announce<T>(what: &str, work: impl Future<Output = T>) -> T {
 }
 
 /// Prints the slow setup steps of a record's workloads, such as installing packages, above the bar.
-/// It is for commands that do not show the log.
+/// Commands that show the log do not need this function.
 pub async fn print_setup_steps(
     client: &ClusterClient,
     bar: &ProgressBar,

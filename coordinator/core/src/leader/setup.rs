@@ -32,7 +32,7 @@ const REASON_CHARS_MAX: usize = 400;
 pub(super) struct Relocation {
     failure: Failure,
     attempts: SetupAttempts,
-    /// What has failed, and what follows.
+    /// The error and its consequence, as shown to users.
     pub(super) reason: String,
 }
 

@@ -72,7 +72,7 @@ pub(super) struct Task {
     pub(super) kill_sent: bool,
     /// What it may use of its host.
     pub(super) granted: GrantedResources,
-    /// What its host has provided, once this leader has seen its setup succeed.
+    /// The task's setup, once this leader has seen it succeed.
     pub(super) completed_setup: Option<SetupKey>,
 }
 

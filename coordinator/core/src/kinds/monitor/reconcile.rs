@@ -80,7 +80,7 @@ fn folder(monitor: &RecordOf<Monitor>) -> String {
     format!("monitors/{}-{}", monitor.id, monitor.created_ms)
 }
 
-/// What keeps this monitor's files apart from those of its namesake in another cluster. An explicit output gets none.
+/// The suffix of a monitor's folders, because another cluster may use the same name. Empty for an explicit output.
 fn cluster_suffix(monitor: &RecordOf<Monitor>, view: &View<'_>) -> String {
     let is_default =
         monitor.spec.output == default_folder_uri(view.store, &monitor.project, "monitors");
@@ -259,7 +259,8 @@ fn start(
         };
         let mut command = spec.command.clone();
         command.channels.extend(status.baseline.clone().map(|(_, uri)| (BASELINE.into(), uri)));
-        let (output, window) = (Some(format!("{root}/{}", place(time_ms, &suffix))), Some(window));
+        let output = Some(format!("{root}/{}", place(time_ms, &suffix)));
+        let window = Some(window);
         let plain = AnalysisSpec { output, window, ..AnalysisSpec::of(command) };
         model(spec.asks_model).map(|model| AnalysisSpec { model, ..plain })
     };

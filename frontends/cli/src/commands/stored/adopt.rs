@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A job or command that is now queued or running.
 pub struct Launched {
-    /// Its record.
+    /// The run's record.
     pub record: Workload<Spec>,
     /// The output of generations up to this one is old.
     pub last_old_generation: Generation,
