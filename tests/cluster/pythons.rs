@@ -172,16 +172,16 @@ fn a_filled_folder_has_uv_and_the_packages_of_a_list() {
 
 #[test]
 fn every_list_has_wheels_for_every_python_that_it_names() {
-    let start = |minor: u32| {
+    // The checks run in turn: resolving is CPU-bound, and the time limit is meant for one command.
+    let resolve = |minor: u32| {
         let mut check = cluster();
         check.args(["--json", "packages", "unused", "--dry-run"]).env("PATH", path_with_uv());
         check.arg(format!("--python=3.{minor}")).arg("--image=pytorch-training:2.1.0");
         check.arg("--image=huggingface-pytorch-training:2.1.0-transformers4.36.0");
         check.args((minor < 14).then_some("--image=tensorflow-training:2.14.1"));
-        Running::start(&mut check)
+        Running::start(&mut check).finish().expect_code(0).stdout
     };
-    let printed = [10, 11, 12, 13, 14].map(start).map(|it| it.finish().expect_code(0).stdout);
-    let printed = printed.join("\n");
+    let printed = [10, 11, 12, 13, 14].map(resolve).join("\n");
     let all: Vec<Value> = json_lines(&printed);
     assert!(all.len() > 80, "{printed}");
     for one in all {
