@@ -87,6 +87,9 @@ pub struct Rights {
     /// Only in the answer to `Whoami`: the [tag](crate::ownership) in this cluster's keys.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster_tag: String,
+    /// Only in the answer to `Whoami`: this cluster's mark in the store. Earlier releases send none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_mark: Option<String>,
 }
 
 /// Whether a record is not confined to a project. The default experiment takes the runs of all of them.

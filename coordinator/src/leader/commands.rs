@@ -187,9 +187,13 @@ impl Commands {
                 return reply(to_json(&renewal.take(*step).await?));
             }
             Command::Whoami => {
-                let (store_uri, store_prefix) = (entrance.store_uri.clone(), rights.prefix());
-                let cluster_tag = cluster_tag(&records);
-                return reply(to_json(&Rights { store_uri, store_prefix, cluster_tag, ..rights }));
+                return reply(to_json(&Rights {
+                    store_uri: entrance.store_uri.clone(),
+                    store_prefix: rights.prefix(),
+                    cluster_tag: cluster_tag(&records),
+                    cluster_mark: Ownership::of(&records).map(|ownership| ownership.mark),
+                    ..rights
+                }));
             }
             Command::Seal { name, value } => {
                 return reply(to_json(&entrance.seal(rights.project(), name, value)?));

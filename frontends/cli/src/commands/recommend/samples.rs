@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use api::config::StoreSection;
 use api::ids::ModelId;
-use api::protocol::command::{Command, Recorded};
 use api::protocol::query::Query;
 use api::records::KIND_ENDPOINT;
 use base64::Engine;
@@ -14,7 +13,6 @@ use client::ClusterClient;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, State};
 use coordinator_core::kinds::recommendation::{SAMPLE_BYTES_MAX, Samples};
-use coordinator_core::ownership::Ownership;
 use serde_json::Value;
 use store::capture_owner::is_foreign;
 use store::{Buckets, Inputs};
@@ -53,7 +51,7 @@ pub(super) async fn usual(
     store: &StoreSection,
     model: &ModelId,
 ) -> Result<Samples> {
-    let mark = cluster_mark(client).await;
+    let mark = client.whoami().await?.cluster_mark;
     let query = Query { kinds: vec![KIND_ENDPOINT.into()], ..Query::default() };
     for endpoint in client.query_all::<EndpointRecord>(query).await? {
         let variants = endpoint
@@ -89,13 +87,6 @@ pub(super) async fn usual(
     };
     eprintln!("using a made-up request, {what}; --input gives real ones");
     Ok(Samples { content_type: content_type.into(), bodies: vec![STANDARD.encode(body)] })
-}
-
-/// `None`: the leader runs an earlier release, or the user may not read the mark.
-async fn cluster_mark(client: &ClusterClient) -> Option<String> {
-    let list = Command::List { kind: Ownership::KIND.to_owned(), id_prefix: String::new() };
-    let mut found: Vec<Recorded<Ownership>> = client.execute(&list).await.ok()?;
-    Some(found.pop()?.record.mark)
 }
 
 /// The requests in the newest file that has any.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use api::protocol::command::{Command, Recorded};
 use api::protocol::stored::StoredRun;
 use api::records::{KIND_JOB, Phase, Workload};
 use api::spec::command::KIND_COMMAND;
@@ -10,7 +9,7 @@ use api::{ExitClass, Spec};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::model;
-use coordinator_core::ownership::{Ownership, has_tag, tag_of_mark};
+use coordinator_core::ownership::{has_tag, tag_of_mark};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use serde_json::json;
@@ -57,14 +56,14 @@ async fn open(global: &Global) -> Result<(Store, ClusterClient)> {
 }
 
 async fn other_clusters(store: &Store, client: &ClusterClient) -> Result<Vec<OtherCluster>> {
-    let list = Command::List { kind: Ownership::KIND.to_owned(), id_prefix: String::new() };
-    let own: Vec<Recorded<Ownership>> = client.execute(&list).await?;
-    let own = own
-        .first()
+    let own_mark = client
+        .whoami()
+        .await?
+        .cluster_mark
         .ok_or_else(|| CliError::usage("the leader runs an earlier release: upgrade it"))?;
 
     let mut others = Vec::new();
-    for mark in ownership::other_clusters(store, &own.record.mark).await? {
+    for mark in ownership::other_clusters(store, &own_mark).await? {
         let heartbeat = Heartbeat::read(store, &mark).await?;
         others.push(OtherCluster { cluster: tag_of_mark(&mark).to_owned(), mark, heartbeat });
     }
