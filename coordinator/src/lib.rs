@@ -32,6 +32,7 @@ mod token_file;
 pub use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 pub use coordinator_error::CoordinatorError;
 pub use leader::commands::Validate;
+pub use leader::shared_store::ownership::is_contested;
 pub use leader::tasks::finish_publishing;
 pub use moving::rewrite_objects;
 pub use raft_node::{

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io, thread};
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use worker::procfs::Stat;
 
@@ -274,6 +275,57 @@ fn a_worker_that_returns_too_late_keeps_the_finished_files() {
 
     hosts.worker = start_worker(folder);
     expect_unclaimed_model(folder, "overtaken");
+}
+
+#[test]
+fn a_worker_that_was_unreachable_stores_the_model_of_the_first_run() {
+    let hosts = Hosts::start_unmounted();
+    let Hosts { config, folder, .. } = &hosts;
+    hosts.mount();
+    let only_a_model = FINISHES.replace("echo report >", ":");
+    detach(config, folder, "--name overtaken", &only_a_model);
+    wait_until_started(folder, "overtaken", 1);
+
+    hosts.unmount();
+    fs::write(folder.join("go"), "").expect("written");
+    wait_until_blocked(config, "overtaken");
+    hosts.worker.signal(Signal::SIGSTOP);
+    let _other = start(config, &["worker", "--slots", "1", "--name", "w2"]);
+    expect_end(config, "overtaken", "succeeded");
+
+    hosts.worker.signal(Signal::SIGCONT);
+    hosts.mount();
+    let first_model = folder.join("store/jobs/overtaken/model/g1");
+    eventually("the first model", || first_model.join("files-w1.json").exists().then_some(()));
+    let is_weights = |file: &PathBuf| fs::read(file).is_ok_and(|bytes| bytes == b"weights\n");
+    assert!(files_below(&first_model).iter().any(is_weights));
+}
+
+#[test]
+fn a_job_spares_the_model_of_another_cluster_in_its_folder() {
+    let folder = &*scratch();
+    let dir = &folder.join("cluster");
+    let _up = up_with_slots(dir, 2, &[]);
+    submit(&small_job(folder, "[resources]\nranks = 2\n"), dir, &[]).finish().expect_code(0);
+
+    // Two clusters of an earlier release have used this id, so it has no claim.
+    let store = dir.join("store");
+    let foreign_model = "jobs/small/model/g2/model.json";
+    fs::remove_file(store.join("owners/jobs/small")).expect("removed");
+    for key in ["clusters/bbbbbbbb", "owners/upgraded/bbbbbbbb", foreign_model] {
+        let file = store.join(key);
+        fs::create_dir_all(file.parent().expect("a folder")).expect("created");
+        fs::write(file, "foreign").expect("written");
+    }
+
+    does(dir, "resume small --set stop.max_steps=60 --follow");
+    assert_eq!(status(dir, "small")["model"]["key"], "jobs/small/model/g3");
+
+    let collected = eventually("the end of the ranks", || {
+        Some(ask(dir, &["checkpoint", "gc", "small", "--delete"])).filter(|ended| ended.code == 0)
+    });
+    says(&collected, "another cluster may use it");
+    assert_eq!(fs::read_to_string(store.join(foreign_model)).expect("kept"), "foreign");
 }
 
 fn expect_unclaimed_model(folder: &Path, job: &str) {

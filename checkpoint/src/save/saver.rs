@@ -68,6 +68,12 @@ pub enum SaveError {
         "`{0}` exists already and was written by another process: is this generation running twice?"
     )]
     Superseded(String),
+    /// The folder of this generation has a finished model already.
+    #[error(
+        "`{0}` already contains a model, from another cluster or from before a restore: \
+         a retry or `cluster resume` writes this job's model to a new folder"
+    )]
+    ModelExists(String),
     /// The saver itself failed.
     #[error("saving failed: {0}")]
     Background(String),
@@ -380,6 +386,21 @@ impl Saver {
     /// Waits until the manifest of a step is written.
     pub fn wait_committed(&mut self, step: Step) -> Result<CheckpointFact, SaveError> {
         self.shared.wait_for(step, |state| &mut state.manifests)
+    }
+
+    /// Fails if the folder [`keys::model`] has a finished model. A generation writes at most one, so another cluster wrote
+    /// it, or this one before it was restored from a backup.
+    pub fn check_model_absent(&self) -> Result<(), SaveError> {
+        let folder = keys::model(&self.options.job, self.options.generation);
+        let descriptor_key = format!("{folder}/{}", keys::MODEL_DESCRIPTOR);
+        let lookup = store::retry(self.store.patience, || self.store.size(&descriptor_key));
+
+        match self.runtime().block_on(lookup) {
+            Ok(_) => Err(SaveError::ModelExists(folder)),
+            // S3 answers 403 for a missing object if the caller may not list the bucket.
+            Err(StoreError::NotFound { .. } | StoreError::Denied { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Writes the finished model to the folder [`keys::model`] and waits until that is done. Returns

@@ -20,6 +20,19 @@ fn compressed_shards_are_uploaded_in_parts_too() {
 }
 
 #[test]
+fn a_second_writer_of_a_generation_finds_the_finished_model() {
+    let store = Plan::new(Failure::None, 0, false).store(Arc::new(InMemory::new()));
+    let saver = || Saver::with_store(store.clone(), options(0, 1, Compression::None)).expect("up");
+
+    saver().check_model_absent().expect("the store is empty");
+    let (folder, ..) =
+        saver().put_model(&[("a", &[1])], |_| Some(vec![1.0]), b"{}").expect("writes");
+
+    let refused = saver().check_model_absent();
+    assert!(matches!(refused, Err(checkpoint::SaveError::ModelExists(found)) if found == folder));
+}
+
+#[test]
 fn a_model_is_read_again_if_its_upload_is_repeated() {
     let write = |plan: &Plan| {
         let (store, reads) = (plan.store(Arc::new(InMemory::new())), Cell::new(0));

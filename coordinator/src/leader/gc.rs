@@ -6,6 +6,7 @@
 //! refers to are not deleted. If a collection fails, the job's next one makes up for it, because it looks at the
 //! whole folder again.
 
+mod contested;
 mod deletions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
+use self::contested::OwnCheckpoints;
 use self::deletions::Deletions;
 pub(crate) use self::deletions::note_of;
 use crate::flight::drop_old_flights;
@@ -72,6 +74,7 @@ struct Shared {
     records: ReadRecords,
     /// What the remaining checkpoints refer to, so that no manifest is read twice.
     references: Mutex<BTreeMap<Name, References>>,
+    own_checkpoints: Mutex<OwnCheckpoints>,
     /// Jobs with a collection that runs or waits. Each has one task.
     jobs: Mutex<BTreeMap<Name, Asked>>,
     slots: Semaphore,
@@ -96,6 +99,7 @@ impl GarbageCollector {
             store,
             records: Box::new(records),
             references: Mutex::default(),
+            own_checkpoints: Mutex::default(),
             jobs: Mutex::default(),
             slots: Semaphore::new(COLLECTIONS_AT_ONCE),
             deletion_slots: Semaphore::new(COLLECTIONS_AT_ONCE),
@@ -263,16 +267,17 @@ impl Shared {
         if in_time(LIST_WAIT, is_foreign(&self.store, own.as_ref(), job.as_str())).await? {
             return Ok(());
         }
-        // A job that still runs would fill the store without its collections.
-        let has_ended = retention.as_ref().is_none_or(|retention| retention.has_ended);
-        if has_ended
-            && in_time(LIST_WAIT, is_contested(&self.store, own.as_ref(), job.as_str())).await?
-        {
-            return Ok(());
+        let is_folder_contested =
+            in_time(LIST_WAIT, is_contested(&self.store, own.as_ref(), job.as_str())).await?;
+        if is_folder_contested && let Some(retention) = &retention {
+            lock(&self.own_checkpoints).remember(job, retention);
         }
 
         let found = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
         let may_go = |found: &StoredCheckpoint| {
+            if is_folder_contested && !lock(&self.own_checkpoints).contains(job, found) {
+                return false;
+            }
             let StoredCheckpoint { step, generation, is_complete, .. } = *found;
             retention.as_ref().is_some_and(|r| r.may_go(step, generation, is_complete, ended))
         };
@@ -285,6 +290,13 @@ impl Shared {
                 self.delete(job, go, &stay, recorded).await?
             }
         };
+        if is_folder_contested {
+            let remaining = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
+            lock(&self.own_checkpoints).forget_deleted(job, &remaining);
+            // Unrecorded models and flight logs may be the other cluster's.
+            return refused.map_or(Ok(()), Err);
+        }
+
         if let Some(retention) = &retention {
             in_time(DELETE_WAIT, self.drop_left_models(job, retention)).await?;
         }

@@ -213,6 +213,40 @@ async fn an_id_of_an_earlier_release_keeps_its_files_while_the_store_has_another
     assert_eq!(left(root, &job()), [(30, 3)]);
 }
 
+#[tokio::test]
+async fn a_running_job_deletes_only_its_own_checkpoints_from_a_folder_that_may_be_shared() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let root = folder.path();
+    let store = store(root);
+    let foreign_model = format!("{}/{}", keys::model(&job(), Generation(1)), keys::MODEL_WEIGHTS);
+    store.put("clusters/bbbbbbbb", "".into()).await.expect("written");
+    store.put(&foreign_model, "weights".into()).await.expect("written");
+    place(root, &job(), 10, 1, true);
+    place(root, &job(), 25, 3, true);
+
+    let own =
+        Ownership { mark: "aaaaaaaa".into(), has_unowned_objects: true, ..Ownership::default() };
+    let (publish, newest) = tokio::sync::watch::channel(Arc::<Records>::default());
+    let gc = GarbageCollector::new(store, move || Arc::clone(&newest.borrow()));
+
+    // Step 40 refers to the shard of step 30, which thus outlives its manifest.
+    for (step, former) in [(30, &[][..]), (40, &[30]), (50, &[])] {
+        place_referring(root, step, former);
+        let mut records = records(&job(), Phase::Running, 3, true, &[(step, 3)]);
+        records.apply(2, &Transaction { writes: vec![own.write()], ..Transaction::default() });
+        publish.send_replace(Arc::new(as_written(root, records)));
+
+        gc.0.collect_garbage(&job(), None).await.expect("collected");
+        assert_eq!(shards(root), [&[10, 25][..], former, &[step]].concat());
+    }
+
+    // The other cluster reaches a step that this one has deleted.
+    place(root, &job(), 40, 3, true);
+    gc.0.collect_garbage(&job(), None).await.expect("collected");
+    assert_eq!(shards(root), [10, 25, 40, 50]);
+    assert!(root.join(foreign_model).exists());
+}
+
 /// Makes a checkpoint whose manifest refers to the shards that `place` makes for other checkpoints.
 fn place_referring(root: &Path, step: u64, former: &[u64]) {
     place(root, &job(), step, 3, true);

@@ -105,7 +105,10 @@ pub(crate) async fn is_foreign(
 
 /// Whether another cluster may have files below the id of one of our workloads. Earlier releases claimed no ids, so two of
 /// their clusters could both use one.
-pub(crate) async fn is_contested(
+///
+/// # Errors
+/// Those of the store.
+pub async fn is_contested(
     store: &Store,
     own: Option<&Ownership>,
     id: &str,

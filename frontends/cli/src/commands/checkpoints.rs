@@ -3,12 +3,14 @@
 use std::path::Path;
 
 use api::config::StoreSection;
+use api::protocol::command::{Command, Recorded};
 use api::records::{CheckpointRecord, JobStatus, KIND_JOB, WorkerView, Workload};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Generation, Name, Step};
 use checkpoint::{Difference, VerifyReport};
 use client::ClusterClient;
+use coordinator_core::ownership::Ownership;
 use serde_json::json;
 use store::{Store, StoreError};
 
@@ -184,6 +186,14 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
     let own = models.filter(|model| model.job == name).map(|model| model.fact.key);
     let models = status.model.into_iter().map(|model| model.key).chain(own).collect();
     let orphans = checkpoint::find_orphans(&store, &name, ended, &models).await?;
+    if !orphans.is_empty() && is_folder_contested(&client, &store, &name).await? {
+        eprintln!(
+            "warning: no file in `jobs/{name}` counts as unused, because an earlier release wrote that folder and \
+             another cluster may use it: `cluster store clusters` lists the others"
+        );
+        return Ok(());
+    }
+
     if delete {
         checkpoint::delete_orphans(&store, &orphans).await?;
     }
@@ -203,6 +213,13 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
         output::line(&format!("{what} {} ({bytes})", output::count(orphans.len(), "file")));
     }
     Ok(())
+}
+
+async fn is_folder_contested(client: &ClusterClient, store: &Store, job: &Name) -> Result<bool> {
+    let list = Command::List { kind: Ownership::KIND.to_owned(), id_prefix: String::new() };
+    let records: Vec<Recorded<Ownership>> = client.execute(&list).await?;
+    let ownership = records.first().map(|recorded| &recorded.record);
+    Ok(coordinator::is_contested(store, ownership, job.as_str()).await?)
 }
 
 /// Describes a rank of an ended job that may still run, because it is being killed or because its

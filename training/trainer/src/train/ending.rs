@@ -55,6 +55,8 @@ impl Trainer {
             };
             let descriptor = descriptor
                 .map_err(|e| TrainError::Job(format!("model.json cannot be written: {e}")))?;
+            saver.check_model_absent()?;
+
             let broken = OnceCell::new();
             let read = |entry: usize| {
                 if let Some((tensors, _)) = &learned {
