@@ -367,7 +367,7 @@ fn lda_ntm_and_ip_insights_learn_and_answer() {
 
 #[test]
 fn pairs_sequences_and_masks_are_learned_with_the_sdk() {
-    check_with("COHORT_TEST_SAGEMAKER", "networks");
+    check_with("COHORT_TEST_SAGEMAKER", "object2vec seq2seq segmentation");
 }
 
 #[test]

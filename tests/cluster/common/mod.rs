@@ -23,11 +23,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// Time limit for one event that a test waits for. Machines can be slow.
+/// Time limit for everything that a test waits for. Machines can be slow.
 pub const GUARD: Duration = Duration::from_secs(300);
-/// Time limit for a whole program, which may train and deploy several models. It is below nextest's limit, so that the
-/// output of a hanging program is shown.
-const PROGRAM_GUARD: Duration = Duration::from_secs(720);
 
 /// The path of the binary `cluster`, or of the program that `COHORT_TEST_PROGRAM` puts in its place.
 pub fn program_under_test() -> PathBuf {
@@ -302,7 +299,7 @@ impl Running {
 
     /// Waits for its end.
     pub fn finish(mut self) -> Finished {
-        let deadline = Instant::now() + PROGRAM_GUARD;
+        let deadline = Instant::now() + GUARD;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
@@ -310,7 +307,7 @@ impl Running {
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     self.kill();
-                    panic!("no end within {PROGRAM_GUARD:?}; seen: {:#?}", self.seen);
+                    panic!("no end within {GUARD:?}; seen: {:#?}", self.seen);
                 }
             }
         }
