@@ -107,7 +107,7 @@ pub(crate) async fn is_foreign(
 /// their clusters could both use one.
 ///
 /// # Errors
-/// Those of the store.
+/// Fails if the claims or the marks of clusters cannot be read from the store.
 pub async fn is_contested(
     store: &Store,
     own: Option<&Ownership>,
