@@ -1,5 +1,7 @@
 //! The job that takes a raw table to a model. The command line, pipelines and the console all start this command.
 
+mod error;
+
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
@@ -11,6 +13,7 @@ use api::spec::command::CommandSpec;
 use api::units::ByteSize;
 use serde_json::json;
 
+pub use self::error::TrainingOptionsError;
 use crate::SEED_VARIABLE;
 use crate::flow::{self, Flow};
 
@@ -98,7 +101,7 @@ impl Training {
     ///
     /// # Errors
     /// If the table or the target is missing, or if an option would have no effect.
-    pub fn command(&self, name: Name) -> Result<CommandSpec, String> {
+    pub fn command(&self, name: Name) -> Result<CommandSpec, TrainingOptionsError> {
         self.check()?;
         let (mut channels, mut hyperparameters) = (BTreeMap::new(), self.hyperparameters());
         channels.extend(self.data.clone().map(|uri| (TRAIN.to_owned(), uri)));
@@ -129,7 +132,7 @@ impl Training {
         if self.horizon.is_some() { -0.1 } else { 0.01 }
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), TrainingOptionsError> {
         let first = |all: &[(&'static str, bool)]| all.iter().find(|it| it.1).map(|it| it.0);
         let splitting = first(&[
             ("test-fraction", self.test_fraction.is_some()),
@@ -144,41 +147,34 @@ impl Training {
             ("frequency", self.frequency.is_some()),
         ]);
         if let Some(option) = forecasting.filter(|_| self.horizon.is_none()) {
-            return Err(format!(
-                "`{option}` is for a forecast: add `horizon`, the steps to forecast"
-            ));
+            return Err(TrainingOptionsError::MissingHorizon { option });
         }
         if let Some(option) = splitting.filter(|_| self.horizon.is_some()) {
-            return Err(format!(
-                "a forecast is tested on the last steps of each series: remove `{option}`"
-            ));
+            return Err(TrainingOptionsError::SplitWithForecast { option });
         }
         if self.test.is_some() && self.test_fraction.is_some() {
-            return Err(
-                "with a table for the test, no rows are held out: remove `test-fraction`".into()
-            );
+            return Err(TrainingOptionsError::TestFractionWithTestTable);
         }
         let target = self.flow.as_ref().and_then(|flow| flow.target.as_ref());
         match (target, &self.target) {
-            (None, None) => return Err("name the column to predict with `--target COLUMN`".into()),
+            (None, None) => return Err(TrainingOptionsError::MissingTarget),
             (Some(own), Some(given)) if own != given => {
                 let (own, given) = (own.escape_debug(), given.escape_debug());
-                return Err(format!(
-                    "the flow's target is `{own}`, not `{given}`: change it in the flow"
-                ));
+                return Err(TrainingOptionsError::TargetMismatch {
+                    flow_target: own.to_string(),
+                    requested: given.to_string(),
+                });
             }
             _ => {}
         }
         let Some(flow) = &self.flow else {
-            return self.data.as_ref().map(drop).ok_or_else(|| "expected a table or a flow".into());
+            return self.data.as_ref().map(drop).ok_or(TrainingOptionsError::MissingData);
         };
         if let Some(option) = splitting.or(dropping) {
-            return Err(format!(
-                "`{option}` has no effect with a flow: change the flow's steps instead"
-            ));
+            return Err(TrainingOptionsError::OptionWithFlow { option });
         }
         match [TRAIN, TEST].into_iter().find(|name| flow.tables.contains_key(*name)) {
-            Some(name) => Err(format!("the flow has a table named `{name}`: give it another name")),
+            Some(name) => Err(TrainingOptionsError::ReservedTableName { name }),
             None => Ok(()),
         }
     }

@@ -1,5 +1,7 @@
 //! Flows: steps that prepare a table. `cohort/flows` runs them and checks their values.
 
+mod error;
+
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -9,6 +11,8 @@ use api::spec::buckets::{Form, Output, SAVED_OUTPUT, When};
 use api::spec::command::CommandSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+pub use self::error::FlowError;
 
 /// The module that runs a flow.
 pub const MODULE: &str = "flows";
@@ -162,9 +166,10 @@ impl Flow {
     ///
     /// # Errors
     /// Also if it is too large, or contains a password.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), FlowError> {
         for (name, keys) in self.sources() {
-            check_source(keys).map_err(|why| format!("table `{name}`: {why}"))?;
+            check_source(keys)
+                .map_err(|why| FlowError::InvalidSource { name: name.to_string(), problem: why })?;
         }
         let is_plain = |name: &str| {
             name.starts_with(|it: char| it.is_ascii_lowercase())
@@ -172,24 +177,22 @@ impl Flow {
                 && ![SOURCE, "data", "model"].contains(&name)
         };
         if let Some(name) = self.tables.keys().find(|name| !is_plain(name)) {
-            return Err(format!(
-                "a table is named `{}`: expected small letters, digits and `_`, and not `source`, \
-                 `data` or `model`",
-                name.escape_debug()
-            ));
+            return Err(FlowError::InvalidTableName { name: name.to_string() });
         }
         for (index, step) in self.steps.iter().enumerate() {
-            check_step(step).map_err(|why| format!("step {}: {why}", index + 1))?;
+            check_step(step)
+                .map_err(|why| FlowError::InvalidStep { number: index + 1, problem: why })?;
         }
         let formats = ["csv", "parquet"];
         if let Some(other) = self.format.as_deref().filter(|it| !formats.contains(it)) {
-            return Err(unknown("format", other, &formats));
+            return Err(FlowError::UnknownFormat {
+                format: other.to_owned(),
+                supported: formats.to_vec(),
+            });
         }
         let (steps, bytes) = (self.steps.len(), json!(self).to_string().len());
         if steps > STEPS_MAX || bytes > BYTES_MAX {
-            return Err(format!(
-                "the flow has {steps} steps and {bytes} bytes, expected at most {STEPS_MAX} and {BYTES_MAX}"
-            ));
+            return Err(FlowError::TooLarge { steps, bytes });
         }
         Ok(())
     }
@@ -211,10 +214,10 @@ impl Flow {
     ///
     /// # Errors
     /// As [`Flow::check`], and if a table has no address, or one that the result would replace.
-    pub fn command(&self, name: Name, output: Option<&str>) -> Result<CommandSpec, String> {
+    pub fn command(&self, name: Name, output: Option<&str>) -> Result<CommandSpec, FlowError> {
         self.check()?;
         if let Some((name, _)) = self.sources().find(|(_, keys)| text(keys, "uri").is_empty()) {
-            return Err(format!("table `{name}` needs an address, as in uri = \"table.csv\""));
+            return Err(FlowError::MissingUri { name: name.to_string() });
         }
         let (channels, output) = (self.channels(), output.map(|uri| uri.trim_end_matches('/')));
         let ending = self.format.as_deref().unwrap_or("csv");
@@ -223,9 +226,7 @@ impl Flow {
         for (name, uri) in &channels {
             let read = format!("{}/", uri.trim_end_matches('/'));
             if written.iter().any(|file| file.starts_with(&read)) {
-                return Err(format!(
-                    "the flow would write into its table `{name}`: choose another output folder"
-                ));
+                return Err(FlowError::OutputOverlapsInput { name: name.to_string() });
             }
         }
         let published = output.map(|uri| Output {

@@ -12,7 +12,7 @@ pub mod triton;
 use std::path::Path;
 use std::sync::OnceLock;
 
-pub use library::{Library, SEED_VARIABLE, libraries};
+pub use library::{Library, LibraryJobError, SEED_VARIABLE, libraries};
 
 /// The variable that names the administrator's settings of SageMaker's SDK.
 pub const SDK_ADMIN_VARIABLE: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";

@@ -159,7 +159,7 @@ impl Library {
     ///
     /// # Errors
     /// If the job has a setting that would have no effect.
-    pub fn command(&self, job: &JobSpec) -> Result<CommandSpec, String> {
+    pub fn command(&self, job: &JobSpec) -> Result<CommandSpec, LibraryJobError> {
         let JobSpec { algorithm, resources, stop, .. } = job;
         let has_gpu = resources.device == DeviceKind::Cuda;
         let unused = [
@@ -171,10 +171,7 @@ impl Library {
             ("resources.device", has_gpu && self.is_for_processor),
         ];
         if let Some((key, _)) = unused.into_iter().find(|(_, is_set)| *is_set) {
-            return Err(format!(
-                "`{algorithm}` does not use {key}: remove it. `cluster algorithms {algorithm}` lists its \
-                 channels and hyperparameters"
-            ));
+            return Err(LibraryJobError::UnsupportedSetting { algorithm: algorithm.clone(), key });
         }
         let texts = job.hyperparameters.iter().map(|(name, it)| (name.clone(), it.to_string()));
         let is_set = |(name, text): &(String, String)| {
@@ -209,3 +206,21 @@ impl Library {
         })
     }
 }
+
+/// A job cannot run with an algorithm of a Python library.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum LibraryJobError {
+    /// The job has a setting that the algorithm does not use.
+    #[error(
+        "`{algorithm}` does not use {key}: remove it. `cluster algorithms {algorithm}` lists \
+         its channels and hyperparameters"
+    )]
+    UnsupportedSetting {
+        /// The algorithm's name.
+        algorithm: String,
+        /// The setting.
+        key: &'static str,
+    },
+}
+
+api::error_into_message!(LibraryJobError);

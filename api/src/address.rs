@@ -1,4 +1,4 @@
-//! The addresses of coordinators, and that of this host.
+//! Coordinator addresses, and detection of this host's IP address.
 
 use std::fmt;
 use std::io;
@@ -14,25 +14,25 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "String", into = "String")]
 pub struct Address(String);
 
-/// The text is not an address.
+/// A string that is not a valid `HOST:PORT` address.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}`: expected HOST:PORT, such as 10.0.0.1:7070 or host1:7070")]
 pub struct AddressError(String);
 
 impl Address {
-    /// Looks up the name.
+    /// Resolves the address, looking up the host name if necessary.
     ///
     /// # Errors
     /// If there is no such host.
     pub fn resolve(&self) -> io::Result<SocketAddr> {
-        let found = self.0.to_socket_addrs().and_then(|mut found| {
-            found.next().ok_or_else(|| io::Error::other("the name has no address"))
+        let resolved = self.0.to_socket_addrs().and_then(|mut candidates| {
+            candidates.next().ok_or_else(|| io::Error::other("the name has no address"))
         });
-        found.map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
+        resolved.map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
     }
 
-    /// Listens on this address. With a name it listens on all addresses of this host, because the host itself may know its name
-    /// only as a loopback address.
+    /// Listens on this address. For a DNS name, listens on all interfaces, because a host may
+    /// resolve its own name to a loopback address.
     ///
     /// # Errors
     /// If the port is in use, or the IP address is not this host's.
@@ -46,7 +46,7 @@ impl Address {
         TcpListener::bind(&addresses[..])
     }
 
-    /// The host, if it is not a name.
+    /// Returns the IP address, or `None` if the host is a DNS name.
     pub fn ip(&self) -> Option<IpAddr> {
         self.0.parse().ok().map(|address: SocketAddr| address.ip())
     }
@@ -64,10 +64,11 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let is_name = |host: &str| {
             let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-            // Not an incomplete IP address.
+            // Requiring a letter rules out incomplete IP addresses.
             let has_letter = host.contains(|c: char| c.is_ascii_alphabetic());
             has_letter && host.chars().all(legal)
         };
+
         let named = text.rsplit_once(':');
         let is_named =
             named.is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok());
@@ -86,13 +87,13 @@ impl fmt::Display for Address {
     }
 }
 
-/// An address that no host has (RFC 5737). The way there is the one to other hosts.
+/// An address that no host has (RFC 5737), used to find the route to other hosts.
 const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// The address of this host from which it connects to the first of the coordinators whose name is known.
+/// Returns the local IP address that this host uses to reach the first coordinator that resolves.
 ///
 /// # Errors
-/// If no name is known, or there is no route.
+/// Fails if no name resolves, or there is no route.
 pub fn own_ip(coordinators: &[Address]) -> io::Result<IpAddr> {
     let mut last = Err(io::Error::other("there are no coordinators"));
     for address in coordinators {
@@ -106,12 +107,13 @@ pub fn own_ip(coordinators: &[Address]) -> io::Result<IpAddr> {
     last
 }
 
-/// The address of this host with which it reaches another one. Sends nothing.
+/// Returns the local IP address used to reach `destination`, without sending anything.
 fn source(to: SocketAddr) -> io::Result<IpAddr> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
+
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(to)?;
     Ok(socket.local_addr()?.ip())
@@ -126,12 +128,15 @@ mod tests {
         for legal in ["127.0.0.1:7070", "[::1]:7070", "localhost:1", "node-0.cohort.ml.svc:7070"] {
             assert_eq!(legal.parse::<Address>().expect("legal").to_string(), legal);
         }
+
         for illegal in ["host1", "127.0.0:7070", "host 1:7070", "host1:70700", ":7070", "a/b:1"] {
             let error = illegal.parse::<Address>().expect_err("illegal").to_string();
             assert!(error.contains(illegal) && error.contains("host1:7070"), "{error}");
         }
+
         let local: Address = "localhost:7070".parse().expect("legal");
         assert!(local.ip().is_none() && local.resolve().expect("is known").ip().is_loopback());
+
         let known = ["nothing.invalid:1", "127.0.0.1:1"].map(|text| text.parse().expect("legal"));
         assert_eq!(own_ip(&known).expect("a route"), IpAddr::V4(Ipv4Addr::LOCALHOST));
     }

@@ -1,4 +1,5 @@
-//! The entries of the audit log, and searches in it. `coordinator/src/audit.rs` describes how they are stored.
+//! Audit log entries and search filters. `coordinator/src/audit.rs` describes how the log is
+//! stored.
 
 mod sink;
 
@@ -8,18 +9,18 @@ pub use self::sink::Sink;
 use crate::caller::{Caller, Proof};
 use crate::shown::clip;
 
-/// Longest text in an entry, except for its detail.
+/// Maximum length of each string in an entry, except its detail.
 const TEXT_CHARS_MAX: usize = 256;
-/// Longest detail.
+/// Maximum length of an entry's detail.
 const DETAIL_CHARS_MAX: usize = 1_024;
-/// The cluster's token and the secrets of keys have so many hexadecimal digits.
+/// Number of hexadecimal digits in the cluster token and in key secrets.
 const SECRET_DIGITS: usize = 64;
 
-/// Who has called, and from where.
+/// Who made a request, and from where.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Who {
-    /// Empty: nobody is known.
+    /// The user's name. Empty if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// The id of the key, or `token` for the cluster's token, with which a caller can name any user.
@@ -31,7 +32,7 @@ pub struct Who {
     /// The project of the changed record, or else the one that the caller has chosen.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub project: String,
-    /// Where the request has arrived, such as `cli` or `s3`.
+    /// The frontend that received the request, such as `cli` or `s3`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub front: String,
     /// The address of the client.
@@ -40,12 +41,12 @@ pub struct Who {
 }
 
 impl Who {
-    /// A caller without valid credentials.
+    /// Describes a caller without valid credentials.
     pub fn unknown(front: &str, address: impl ToString) -> Self {
         Self { front: front.to_owned(), address: address.to_string(), ..Self::default() }
     }
 
-    /// "ann (key-3f)".
+    /// Returns a name for display, such as "ann (key-3f)".
     pub fn shown(&self) -> String {
         let user = if self.user.is_empty() { "unknown" } else { &self.user };
         match (self.key.as_str(), self.job.as_str()) {
@@ -66,24 +67,25 @@ impl From<&Caller> for Who {
             Proof::Job(task) => (String::new(), task.workload.to_string()),
             _ => Default::default(),
         };
+
         let (user, project) = (caller.user.clone(), caller.project.clone());
         let address = caller.address.map(|it| it.to_string()).unwrap_or_default();
         Self { user, key, job, project, front: caller.front.to_string(), address }
     }
 }
 
-/// How a request has ended.
+/// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// It was carried out.
+    /// The request was carried out.
     Changed,
-    /// It has changed nothing.
+    /// The request was refused, and changed nothing.
     Refused,
 }
 
 impl Outcome {
-    /// Its name.
+    /// Returns the outcome's lowercase name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Changed => "changed",
@@ -91,7 +93,7 @@ impl Outcome {
         }
     }
 
-    /// The one with this name.
+    /// Returns the outcome with this name.
     pub fn named(name: &str) -> Option<Self> {
         [Self::Changed, Self::Refused].into_iter().find(|it| it.name() == name)
     }
@@ -100,39 +102,42 @@ impl Outcome {
 /// A change or a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Event {
-    /// Milliseconds since the Unix epoch; of the first request, if it stands for several.
+    /// Milliseconds since the Unix epoch. For an aggregated event, this is the time of the first
+    /// request.
     pub time_ms: u64,
     /// The caller.
     #[serde(flatten)]
     pub who: Who,
     /// The command or operation.
     pub action: String,
-    /// What it was about.
+    /// The object of the action.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub target: String,
-    /// How it has ended.
+    /// How the request ended.
     pub outcome: Outcome,
-    /// What was changed, or the reason of a refusal.
+    /// A description of the change, or the reason for the refusal.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
-    /// The number of requests that it stands for.
+    /// The number of requests that this event represents.
     pub count: u64,
 }
 
 impl Event {
-    /// One that happens now. Its texts are shortened, and lose what looks like a secret.
+    /// Creates an event at the current time. Its strings are truncated, and anything that looks
+    /// like a secret is redacted.
     pub fn new(mut who: Who, outcome: Outcome, action: &str, target: &str, detail: &str) -> Self {
         let short = |text: &str| harmless(text, TEXT_CHARS_MAX);
         let Who { user, key, job, project, front, address } = &mut who;
         for text in [user, key, job, project, front, address] {
             *text = short(text);
         }
+
         let (action, target) = (short(action), short(target));
         let detail = harmless(detail, DETAIL_CHARS_MAX);
         Self { time_ms: crate::now_ms(), who, action, target, outcome, detail, count: 1 }
     }
 
-    /// Its detail, and its count if that is not 1.
+    /// Returns the detail, prefixed with the count if that is not 1.
     pub fn note(&self) -> String {
         match self.count {
             1 => self.detail.clone(),
@@ -142,15 +147,17 @@ impl Event {
     }
 }
 
-/// A text without the passwords and queries of addresses, and without long hexadecimal numbers.
+/// Strips credentials and query strings from URLs, abbreviates long hexadecimal numbers, and
+/// truncates the result.
 fn harmless(text: &str, chars_max: usize) -> String {
     let mut clean = String::new();
     for word in text.split_inclusive([' ', '"', '`']) {
         if clean.chars().count() > chars_max {
             break;
         }
+
         let (mut word, end) = word.split_at(word.trim_end_matches([' ', '"', '`']).len());
-        // The keys of objects can have any character.
+        // Object keys may contain any character.
         if !crate::spec::buckets::is_object(word) && word.contains('/') {
             if let Some((scheme, rest)) = word.split_once("://") {
                 clean.extend([scheme, "://"]);
@@ -158,6 +165,7 @@ fn harmless(text: &str, chars_max: usize) -> String {
             }
             word = word.split('?').next().unwrap_or(word);
         }
+
         for piece in word.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
             match piece.bytes().take_while(u8::is_ascii_hexdigit).count() {
                 digits @ SECRET_DIGITS.. => clean.extend([&piece[..6], "…", &piece[digits..]]),
@@ -166,20 +174,21 @@ fn harmless(text: &str, chars_max: usize) -> String {
         }
         clean.push_str(end);
     }
+
     clip(&clean, chars_max)
 }
 
-/// An event with its place in the log.
+/// An event with its position in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The first one is 1.
+    /// The sequence number, starting at 1.
     pub number: u64,
-    /// What has happened.
+    /// The logged event.
     #[serde(flatten)]
     pub event: Event,
 }
 
-/// Which entries are wanted. Empty texts match all.
+/// Selects audit log entries. Empty strings match everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Search {
@@ -187,11 +196,11 @@ pub struct Search {
     pub user: String,
     /// The project.
     pub project: String,
-    /// The action, in any case.
+    /// The action, matched case-insensitively.
     pub action: String,
-    /// A part of the target.
+    /// A substring of the target.
     pub target: String,
-    /// A part of any text, in any case.
+    /// A case-insensitive substring of any field.
     pub text: String,
     /// The outcome.
     pub outcome: Option<Outcome>,
@@ -204,12 +213,12 @@ pub struct Search {
     /// Only entries with larger numbers. Older parts of the log are not read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<u64>,
-    /// So many of the newest.
+    /// The maximum number of entries, counted from the newest.
     pub limit: usize,
 }
 
 impl Search {
-    /// Whether it wants an entry.
+    /// Returns whether an entry passes the filter.
     pub fn matches(&self, Entry { number, event }: &Entry) -> bool {
         let Event { who, action, target, detail, .. } = event;
         let Who { user, key, job, project, front, address } = who;
@@ -218,6 +227,7 @@ impl Search {
             let mut all = all.into_iter().chain([action, target, detail]);
             all.any(|it| it.to_lowercase().contains(&text))
         };
+
         (self.user.is_empty() || [user, key, job].contains(&&self.user))
             && (self.project.is_empty() || self.project == *project)
             && (self.action.is_empty() || self.action.eq_ignore_ascii_case(action))
@@ -230,31 +240,32 @@ impl Search {
     }
 }
 
-/// A place in the chain: the number of an entry, and its hash.
+/// A position in the log's hash chain: an entry's number and its hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// 0: there is none.
+    /// The entry's number, or 0 if there is no entry.
     pub number: u64,
-    /// Empty: it is not known.
+    /// The entry's hash. Empty if unknown.
     pub hash: String,
 }
 
-/// Asks for a part of the log, which is read from the newest entry to the oldest. The answer is a [`Page`].
+/// Requests part of the log, which is read from newest to oldest. The response is an [`AuditPage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Request {
-    /// Absent: all entries are moved to the store and checked, and only the log's notes about itself are returned.
+    /// The filter. If `None`, all entries are flushed to the store and verified, and only the log's
+    /// notes about itself are returned.
     pub search: Option<Search>,
-    /// From the previous page.
+    /// Where to continue, as returned by the previous page.
     pub from: Option<Link>,
 }
 
 /// A part of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Those that match, the newest first.
+    /// The matching entries, newest first.
     pub entries: Vec<Entry>,
-    /// Where the entries that were read do not form the chain.
+    /// Breaks in the hash chain among the entries that were read.
     pub problems: Vec<String>,
     /// The newest entry in the store.
     pub head: Link,
@@ -278,6 +289,7 @@ mod tests {
         ] {
             assert_eq!(harmless(text, 100), expected);
         }
+
         assert_eq!(harmless(&"ü ".repeat(1 << 20), 10).chars().count(), 11);
     }
 }

@@ -1,4 +1,4 @@
-//! What a project may spend.
+//! Project budgets, and a project's status relative to its budget.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,11 +11,11 @@ use crate::shown::amount;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Budget {
-    /// In the currency of the workers' prices; absent: it has no budget.
+    /// The amount, in the currency of the workers' prices. `None` if there is no budget.
     pub amount: Option<f64>,
-    /// The time for which it has this amount.
+    /// The period that the amount covers.
     pub period: Period,
-    /// From this share of the amount on, there is a warning.
+    /// The percentage of the amount at which a warning is raised.
     pub warn_percent: u32,
     /// Whether new work waits when the amount is spent.
     pub stops: bool,
@@ -27,13 +27,13 @@ impl Default for Budget {
     }
 }
 
-/// The time that a budget covers. Days and months are those of UTC.
+/// The period that a budget covers. Days and months are in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Period {
     /// Each day.
     Day,
-    /// Each month of the calendar.
+    /// Each calendar month.
     Month,
     /// All time.
     Total,
@@ -52,17 +52,18 @@ impl FromStr for Period {
     }
 }
 
-/// The status of a project. Its texts change only at a threshold, because they are recorded.
+/// A project's budget status. The messages are persisted, so they change only when a threshold is
+/// crossed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standing {
-    /// How far it has come with its budget.
+    /// How much of the budget is spent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
-    /// What its users are told.
+    /// The warning shown to the project's users.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// Why its new work waits.
+    /// Why the project's new work is on hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
 }
@@ -71,37 +72,36 @@ pub struct Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    /// Less than the share for a warning.
+    /// Below the warning threshold.
     Ok,
-    /// At least that share.
+    /// At or above the warning threshold.
     Warning,
-    /// All of it.
+    /// The whole budget is spent.
     Spent,
 }
 
 impl Budget {
-    /// Whether nothing is set.
+    /// Returns whether nothing is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Checks the values.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the amount and the warning threshold.
+    pub fn check(&self) -> Result<(), BudgetError> {
         match (self.amount, self.warn_percent) {
             (Some(found), _) if !(found.is_finite() && found >= 0.0) => {
-                Err(format!("found the budget {found}, expected an amount such as 500"))
+                Err(BudgetError::InvalidAmount { amount: found })
             }
-            (None, _) if !self.is_empty() => {
-                Err("its budget has no amount: add one, such as --budget 500".into())
-            }
+            (None, _) if !self.is_empty() => Err(BudgetError::MissingAmount),
             (_, 1..=100) => Ok(()),
-            (_, found) => Err(format!("found a warning at {found} %, expected 1 to 100")),
+            (_, found) => Err(BudgetError::WarningOutOfRange { percent: found }),
         }
     }
 
-    /// The status of a project that has spent so much in the present period.
+    /// Returns the status of a project, given its spending in the current period.
     pub fn standing(&self, project: &str, spent: f64) -> Standing {
         let Some(amount) = self.amount else { return Standing::default() };
+
         let said = |part: &str| format!("project `{project}` has spent {part}its budget of {self}");
         let (level, warning) = if spent >= amount {
             (Level::Spent, Some(said("")))
@@ -110,12 +110,13 @@ impl Budget {
         } else {
             (Level::Ok, None)
         };
+
         let held = warning.clone().filter(|_| self.stops && level == Level::Spent);
         Standing { level: Some(level), warning, held }
     }
 }
 
-/// "500.00 a month".
+/// Formats the budget like "500.00 a month".
 impl fmt::Display for Budget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(all) = self.amount else { return f.write_str("none") };
@@ -126,4 +127,24 @@ impl fmt::Display for Budget {
         };
         write!(f, "{} {period}", amount(all))
     }
+}
+
+/// A project's budget is invalid.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum BudgetError {
+    /// The amount is negative or not finite.
+    #[error("found the budget {amount}, expected an amount such as 500")]
+    InvalidAmount {
+        /// The rejected amount.
+        amount: f64,
+    },
+    /// The budget has settings but no amount.
+    #[error("its budget has no amount: add one, such as --budget 500")]
+    MissingAmount,
+    /// The warning threshold is not between 1 and 100 percent.
+    #[error("found a warning at {percent} %, expected 1 to 100")]
+    WarningOutOfRange {
+        /// The rejected threshold.
+        percent: u32,
+    },
 }

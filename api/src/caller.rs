@@ -1,4 +1,5 @@
-//! Who calls the cluster. `coordinator/core/src/rights.rs` decides what a caller may do.
+//! Identifies who is calling the cluster. `coordinator/core/src/rights.rs` decides what a caller
+//! may do.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -8,56 +9,60 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::ids::TaskId;
 
-/// The gRPC metadata key of the caller. Without the cluster's token, only its project counts.
+/// The gRPC metadata key that carries the caller. Without the cluster token, only the caller's
+/// project is honored.
 const CALLER_KEY: &str = "cohort-caller-bin";
 
-/// The sender of a request, as far as its credentials tell. It contains no secret.
+/// The sender of a request, as identified by its credentials. Contains no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Caller {
-    /// The user. That of a key or a job comes from the records.
+    /// The user. For a key or a job, the user is looked up in the records.
     pub user: String,
-    /// What it has shown.
+    /// How the caller authenticated.
     pub proof: Proof,
-    /// The project that it has chosen; empty: none.
+    /// The project that the caller selected. Empty if none.
     pub project: String,
-    /// Where the request has arrived.
+    /// The frontend that received the request.
     pub front: Front,
-    /// Where it has come from.
+    /// The client's IP address.
     pub address: Option<IpAddr>,
-    /// For a job: the identity of the worker that got its credentials, which end with it. Empty: that has the token.
+    /// For a job, the identity of the worker that obtained its credentials, which expire with that
+    /// identity. Empty if the worker uses the cluster token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub worker: String,
-    /// It asks whether a name is free, so a record that only another project has is absent instead of refused.
+    /// Whether the caller is only checking that a name is free. If so, a record in another project
+    /// is reported as missing instead of forbidden.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_probing: bool,
 }
 
-/// What a caller has shown.
+/// How a caller authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Proof {
     /// The cluster's token, which may do everything.
     Token,
-    /// Credentials that only name a user, or none on loopback. They may do everything until roles are on, and then nothing.
+    /// Credentials that only name a user, or no credentials on loopback. These may do everything
+    /// until roles are enabled, and nothing after that.
     #[default]
     Named,
     /// The key with this id.
     Key(String),
     /// A session of the user, which ends when the user is removed.
     Session {
-        /// When it began.
+        /// When the session began.
         since_ms: u64,
     },
-    /// The credentials of a process. They hold for its project, while its workload runs.
+    /// The credentials of a task. They are valid for its project while its workload runs.
     Job(TaskId),
-    /// The leader works for a record of the chosen project.
+    /// The leader, acting on behalf of a record in the selected project.
     Leader,
     /// The key of the worker with this name. It can only ask whether a workload has ended.
     Worker(crate::ids::Name),
 }
 
-/// Where a request arrives.
+/// The frontend through which a request arrives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs, reason = "the names say it")]
@@ -76,7 +81,7 @@ pub enum Front {
     Registry,
 }
 
-/// What a user may do. Each role includes those before it.
+/// A user's permission level. Each role includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -91,39 +96,39 @@ pub enum Role {
 }
 
 impl Caller {
-    /// One with credentials that only name a user.
+    /// Creates a caller whose credentials only name a user.
     pub fn named(user: &str) -> Self {
         Self { user: user.to_owned(), ..Self::default() }
     }
 
-    /// One with the cluster's token.
+    /// Creates a caller that holds the cluster token.
     pub fn token(user: &str) -> Self {
         Self { proof: Proof::Token, ..Self::named(user) }
     }
 
-    /// The leader, while it works for a record of this user and project.
+    /// Creates the caller that the leader uses on behalf of a record of this user and project.
     pub fn leader(user: &str, project: &str) -> Self {
         let project = crate::records::project_name(project).to_owned();
         Self { proof: Proof::Leader, project, front: Front::Cluster, ..Self::named(user) }
     }
 
-    /// The same at a front.
+    /// Sets the frontend and the client address.
     #[must_use]
     pub fn at(self, front: Front, address: Option<IpAddr>) -> Self {
         Self { front, address, ..self }
     }
 
-    /// Names it in a call.
+    /// Adds this caller to the metadata of a gRPC call.
     pub fn attach(&self, metadata: &mut MetadataMap) {
-        // If it could not be encoded, the coordinator refuses the empty value.
+        // If encoding fails, the coordinator refuses the empty value.
         let json = serde_json::to_vec(self).unwrap_or_default();
         metadata.insert_bin(CALLER_KEY, MetadataValue::from_bytes(&json));
     }
 
-    /// The one that a call names, if it names any.
+    /// Returns the caller in the metadata of a gRPC call, if there is one.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the caller cannot be decoded.
     pub fn attached(metadata: &MetadataMap) -> serde_json::Result<Option<Self>> {
         let json = metadata.get_bin(CALLER_KEY).map(|value| value.to_bytes().unwrap_or_default());
         json.map(|json| serde_json::from_slice(&json)).transpose()

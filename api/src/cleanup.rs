@@ -1,42 +1,45 @@
-//! A project's rules for old runs and models that nothing refers to.
+//! A project's cleanup rules for old runs and models that nothing refers to.
+
+mod error;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::error::CleanupRuleError;
 use crate::shown::clip;
 use crate::units::Span;
 
 /// No rule touches a record with this tag.
 pub const KEEP_TAG: &str = "keep";
-/// The tag that says to which storage class the files of a record were moved.
+/// The tag that names the storage class to which a record's files were moved.
 pub const CLASS_TAG: &str = "storage-class";
 /// Objects in these classes must be restored before they can be read.
 const OFFLINE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
-/// The rules. Each is off while it is absent.
+/// A project's cleanup rules. A rule that is `None` is disabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
-    /// Jobs and commands are deleted so long after their end.
+    /// Jobs and commands are deleted this long after they end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_runs_after: Option<Span>,
-    /// Versions of models are deleted so long after they were made, changed or served.
+    /// Model versions are deleted this long after they were last created, changed or served.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_models_after: Option<Span>,
-    /// The files of both move to `storage_class` after this time.
+    /// The files of runs and models move to `storage_class` after this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub move_after: Option<Span>,
-    /// A storage class of S3.
+    /// An S3 storage class.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_class: Option<String>,
 }
 
 impl Rules {
-    /// Whether all are off.
+    /// Returns whether all rules are disabled.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The shortest of their times.
+    /// Returns the youngest age at which any rule applies.
     pub fn shortest(&self) -> Option<Span> {
         [self.delete_runs_after, self.delete_models_after, self.move_after]
             .into_iter()
@@ -44,36 +47,33 @@ impl Rules {
             .min()
     }
 
-    /// Checks the values, for a cluster with this store.
-    pub fn check(&self, store_uri: &str) -> Result<(), String> {
+    /// Validates the rules for a cluster whose store is at `store_uri`.
+    pub fn check(&self, store_uri: &str) -> Result<(), CleanupRuleError> {
         if let Some(time) = self.shortest().filter(|time| *time < Span::seconds(1)) {
-            return Err(format!(
-                "found a rule with the time {time}: expected one such as 90d, or `none`"
-            ));
+            return Err(CleanupRuleError::TimeTooShort { time });
         }
+
         let class = match (self.move_after, self.storage_class.as_deref()) {
             (None, None) => return Ok(()),
             (Some(_), Some(class)) => class,
-            _ => return Err("--move-after and --storage-class need each other".into()),
+            _ => return Err(CleanupRuleError::IncompleteMove),
         };
+
         let is_legal = |byte: u8| byte.is_ascii_uppercase() || byte == b'_';
         if !(1..=64).contains(&class.len()) || !class.bytes().all(is_legal) {
             let found = clip(class, 64);
-            return Err(format!(
-                "found the storage class {found:?}, expected one such as STANDARD_IA"
-            ));
+            return Err(CleanupRuleError::InvalidStorageClass { class: found });
         }
         if OFFLINE_CLASSES.contains(&class) {
-            return Err(format!(
-                "objects in {class} cannot be read at once: choose STANDARD_IA or GLACIER_IR"
-            ));
+            return Err(CleanupRuleError::OfflineStorageClass { class: class.to_owned() });
         }
+
         match store_uri.starts_with("s3://") {
             true => Ok(()),
             false if crate::spec::buckets::is_object(store_uri) => {
-                Err("only a store in S3 can be moved: use a lifecycle rule of the bucket".into())
+                Err(CleanupRuleError::StoreNotS3)
             }
-            false => Err("the store is a folder, which has no storage classes: only S3 has".into()),
+            false => Err(CleanupRuleError::StoreIsFolder),
         }
     }
 }
@@ -81,16 +81,16 @@ impl Rules {
 /// A record that is old enough for a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// Its project.
+    /// The record's project.
     pub project: String,
-    /// Its kind.
+    /// The record's kind.
     pub kind: String,
-    /// Its id.
+    /// The record's id.
     pub id: String,
-    /// When it ended, or was last used.
+    /// When the record ended, or was last used.
     pub unused_since_ms: u64,
-    /// The class to which its files move; absent: it is deleted.
+    /// The storage class to which the files move. `None` if the record is deleted instead.
     pub storage_class: Option<String>,
-    /// A record that refers to it, so that nothing happens to it.
+    /// A record that refers to this one, and so protects it from cleanup.
     pub kept_by: Option<String>,
 }

@@ -1,5 +1,6 @@
-//! cluster.toml: all settings of every role. The file in the repository has every key with its default
-//! and the description that is given here. A test compares the keys and the defaults.
+//! cluster.toml: the settings of coordinators, workers and clients. The copy in the repository
+//! documents every key with its default, and a test compares its keys and defaults with these
+//! types.
 
 mod coordinator;
 mod http;
@@ -31,7 +32,7 @@ use crate::document::{self, DocumentError};
 use crate::ids::Secret;
 use crate::resources::InstanceSize;
 
-/// The whole file.
+/// The contents of cluster.toml.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterConfig {
@@ -43,19 +44,20 @@ pub struct ClusterConfig {
     pub worker: WorkerSection,
     /// The object store for checkpoints, models and logs.
     pub store: StoreSection,
-    /// Certificates. Without them, the program listens on loopback addresses only.
+    /// Certificates. Without them, Cohort listens on loopback addresses only.
     pub tls: TlsSection,
-    /// Servers of models: `cluster serve` and the replicas of endpoints.
+    /// Model servers: `cluster serve` and endpoint replicas.
     pub serve: ServeSection,
     /// The HTTP port of every coordinator. It forwards /endpoints/NAME/invocations to the
     /// endpoint's replicas.
     pub http: HttpSection,
-    /// Sign-in to the console with OpenID Connect. The same on all coordinators.
+    /// Console sign-in with OpenID Connect. Must be the same on all coordinators.
     #[serde(skip_serializing_if = "OpenIdSection::is_unused")]
     pub openid: OpenIdSection,
     /// The feature store.
     pub features: FeaturesSection,
-    /// Further instance types for SageMaker's API, or other sizes for its own. The same on all coordinators.
+    /// Extra instance types for the SageMaker API, or overrides of the built-in sizes. Must be the
+    /// same on all coordinators.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub instance_types: BTreeMap<String, InstanceSize>,
 }
@@ -68,19 +70,19 @@ pub struct ClusterSection {
     pub id: String,
     /// Folder on this host for the Raft log, certificates, logs and data copies.
     pub dir: PathBuf,
-    /// File with the token that workers and clients must show. `cluster certs` creates one.
+    /// File with the token that workers and clients must present. `cluster certs` creates one.
     pub token_file: PathBuf,
     /// Contact only hosts that you have named: no package index, hub, registry or cloud by default; see
     /// docs/reference/outside-hosts.md. Set it on every host.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
-    /// File with further entries for the catalogue of pretrained models; see docs/reference/catalogue.md. The same on
-    /// all coordinators, which read it when they start.
+    /// File with extra entries for the pretrained model catalogue; see docs/reference/catalogue.md.
+    /// Must be the same on all coordinators, which read it at startup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub catalogue: Option<PathBuf>,
 }
 
-/// The folder beside a token's file that keeps the former tokens. Backups need them.
+/// Returns the folder next to the token file that keeps previous tokens. Backups need them.
 pub fn former_tokens(token_file: &Path) -> PathBuf {
     let mut folder = token_file.as_os_str().to_owned();
     folder.push(".former");
@@ -99,7 +101,7 @@ impl Default for ClusterSection {
     }
 }
 
-/// A loopback address.
+/// Returns the IPv4 loopback address with this port.
 const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }
@@ -108,8 +110,8 @@ const fn loopback(port: u16) -> SocketAddr {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FeaturesSection {
-    /// A server of Valkey or Redis as the online store; without this line: a database on the leader's disk. The same on
-    /// all coordinators.
+    /// A Valkey or Redis server to use as the online store. Defaults to a database on the leader's
+    /// disk. Must be the same on all coordinators.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub valkey: Option<Secret>,
 }
@@ -120,9 +122,12 @@ pub enum ConfigError {
     /// The file cannot be read as a configuration.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// A value is not allowed, or does not fit another one.
+    /// A value is not allowed, or conflicts with another one.
     #[error("{0}")]
     Disagreement(String),
+    /// The configuration cannot be written as TOML.
+    #[error(transparent)]
+    Serialize(toml::ser::Error),
 }
 
 impl ClusterConfig {
@@ -135,21 +140,23 @@ impl ClusterConfig {
         Ok(config)
     }
 
-    /// The text of a file with these settings.
-    pub fn to_toml(&self) -> Result<String, String> {
-        toml::to_string(self).map_err(|error| error.to_string())
+    /// Serializes these settings as TOML.
+    pub fn to_toml(&self) -> Result<String, ConfigError> {
+        toml::to_string(self).map_err(ConfigError::Serialize)
     }
 
     /// Checks all values.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let fail = |message: String| Err(ConfigError::Disagreement(message));
         self.coordinator.validate()?;
+
         if self.serve.body_max > self.serve.queue_bytes {
             return fail(format!(
                 "serve.body_max = {} must not be more than serve.queue_bytes = {}",
                 self.serve.body_max, self.serve.queue_bytes
             ));
         }
+
         let EncryptionSection { key_file, key_command } = &self.store.encryption;
         if !key_file.as_os_str().is_empty() && !key_command.is_empty() {
             return fail(format!(
@@ -159,6 +166,7 @@ impl ClusterConfig {
                 key_command[0]
             ));
         }
+
         let is_bucket = |uri: &str| {
             let name = uri.strip_prefix("s3://").or_else(|| uri.strip_prefix("gs://"));
             let name = name.unwrap_or_default().trim_end_matches('/');
@@ -169,11 +177,13 @@ impl ClusterConfig {
                 "store.cloud_buckets has `{uri}`: expected a whole bucket, such as s3://NAME or gs://NAME"
             ));
         }
+
         if let Some((given, missing)) = self.tls.half() {
             return fail(format!(
                 "{given} is set, but {missing} is not: TLS needs tls.ca, tls.certificate and tls.key"
             ));
         }
+
         for member in &self.coordinator.members {
             // Names are looked up when a coordinator begins to listen.
             if let Some(ip) = member.address.ip() {
@@ -181,6 +191,7 @@ impl ClusterConfig {
             }
         }
         self.check_listener("http.listen", self.http.listen.ip())?;
+
         let worker = &self.worker;
         if let Some(listen) = worker.metrics_listen {
             self.check_listener("worker.metrics_listen", listen.ip())?;
@@ -198,12 +209,14 @@ impl ClusterConfig {
                 "worker.project_shm = \"{size}\": expected at least 1MiB; without this line, it is a quarter of the memory"
             ));
         }
+
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
         if let Some(mistake) =
             mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())
         {
             return fail(mistake);
         }
+
         self.check_data_plane()
     }
 
@@ -237,33 +250,35 @@ impl ClusterConfig {
         )))
     }
 
-    /// This coordinator's own address.
+    /// Returns this coordinator's address.
     pub fn own_address(&self) -> Option<&Address> {
         let own = |m: &&Member| m.node == self.coordinator.node;
         self.coordinator.members.iter().find(own).map(|m| &m.address)
     }
 
-    /// The files and folders of this host that no project may see, as absolute paths.
+    /// Returns the absolute paths of the files and folders on this host that no project may see.
     pub fn secret_paths(&self) -> Vec<PathBuf> {
         let (cluster, store) = (&self.cluster, &self.store);
-        // `cluster certs` leaves it there.
+        // `cluster certs` writes the CA key next to the CA certificate.
         let authority = self.tls.ca.parent().map(|folder| folder.join("ca.key"));
         let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
+
         let all = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
         let all = all.into_iter().chain(&authority).chain(&of_google);
         let former = former_tokens(&cluster.token_file);
         let all = all.chain([&store.gcs.credentials_file, &former]);
-        // An empty path is an error.
+
+        // This also drops unset paths, because `absolute` fails for an empty path.
         let all = all.filter_map(|path| std::path::absolute(path).ok());
         all.filter(|path| path.parent().is_some()).collect()
     }
 
-    /// The settings of the store, with [`Self::store_uri`].
+    /// Returns the store settings, with the URI filled in from [`Self::store_uri`].
     pub fn store_section(&self) -> StoreSection {
         StoreSection { uri: self.store_uri(), ..self.store.clone() }
     }
 
-    /// The URI of the store, or its default.
+    /// Returns the configured store URI, or the default one.
     pub fn store_uri(&self) -> String {
         if !self.store.uri.is_empty() {
             return self.store.uri.clone();
@@ -285,6 +300,7 @@ mod tests {
         let text = include_str!("../cluster.toml");
         let shipped: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
         assert_eq!(shipped, ClusterConfig::default());
+
         // Every key is present, so that the file documents all of them.
         let given: toml::Table = text.parse().expect("a table");
         let all = toml::Table::try_from(ClusterConfig::default()).expect("a table");
@@ -307,18 +323,21 @@ mod tests {
             let config: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
             config.validate().map_err(|error| error.to_string())
         };
+
         let file = "[worker.notices]\nsources = [\"file\"]\n";
         let text = mistake(file).expect_err("no file");
         assert!(text.contains("worker.notices.file is empty"), "{text}");
         mistake(&format!("{file}file = \"/run/leave\"\n")).expect("complete");
         let text = mistake("[worker.notices]\nfile = \"/run/leave\"\n").expect_err("no source");
         assert!(text.contains("does not contain \"file\""), "{text}");
+
         let aws = "[worker.notices]\nsources = [\"aws\"]\n";
         mistake(&format!("{aws}endpoint = \"http://127.0.0.1:1\"\n")).expect("complete");
         let text = mistake(&format!("{aws}endpoint = \"https://h\"\n")).expect_err("TLS");
         assert!(text.contains("expected http://HOST"), "{text}");
         let text = mistake(&format!("{aws}interval = \"1ms\"\n")).expect_err("too often");
         assert!(text.contains("1ms") && text.contains("at least 10ms"), "{text}");
+
         let unknown = document::parse::<ClusterConfig>(
             "[worker.notices]\nsources = [\"azur\"]\n",
             "cluster.toml",
@@ -333,6 +352,7 @@ mod tests {
         config.coordinator.members[0].address = "0.0.0.0:7070".parse().expect("an address");
         let text = config.validate().expect_err("open").to_string();
         assert!(text.contains("0.0.0.0 is not a loopback address"), "{text}");
+
         let mut config = ClusterConfig::default();
         config.http.listen = "0.0.0.0:7080".parse().expect("an address");
         let text = config.validate().expect_err("open").to_string();
@@ -347,8 +367,10 @@ mod tests {
         for part in ["worker.data_address = 10.0.0.1", "[tls]", "worker.plaintext_data = true"] {
             assert!(text.contains(part), "`{part}` is missing: {text}");
         }
+
         config.worker.plaintext_data = true;
         config.validate().expect("permitted");
+
         config.worker.plaintext_data = false;
         config.tls =
             TlsSection { ca: "ca".into(), certificate: "host".into(), key: "host.key".into() };
@@ -360,6 +382,7 @@ mod tests {
         let mut config = ClusterConfig::default();
         config.store.cloud_buckets = vec!["s3://a".into(), "gs://b/".into()];
         config.validate().expect("buckets");
+
         for wrong in ["a", "s3://", "s3://a/folder", "s3://*", "https://a"] {
             config.store.cloud_buckets = vec![wrong.into()];
             let text = config.validate().expect_err(wrong).to_string();
@@ -373,6 +396,7 @@ mod tests {
         config.tls.key = "host.key".into();
         let text = config.validate().expect_err("no authority").to_string();
         assert!(text.starts_with("tls.key is set, but tls.ca is not"), "{text}");
+
         config.tls.ca = "ca.pem".into();
         let text = config.validate().expect_err("no certificate").to_string();
         assert!(text.starts_with("tls.ca is set, but tls.certificate is not"), "{text}");
@@ -383,14 +407,17 @@ mod tests {
         let mut config = ClusterConfig::default();
         config.coordinator.node = NodeId(9);
         assert!(config.validate().is_err());
+
         let mut config = ClusterConfig::default();
         config.coordinator.heartbeat_interval = Span::seconds(1);
         let text = config.validate().expect_err("too slow").to_string();
         assert!(text.contains("1s") && text.contains("a quarter"), "{text}");
+
         let mut config = ClusterConfig::default();
         config.worker.data_streams = 9;
         let text = config.validate().expect_err("too many").to_string();
         assert_eq!(text, "worker.data_streams = 9: expected 1 to 8");
+
         let mut config = ClusterConfig::default();
         config.worker.market = Market::Spot;
         config.worker.price_per_hour = 0.3;
@@ -398,13 +425,16 @@ mod tests {
         assert!(text.contains("= 0.3, but worker.on_demand_price_per_hour is not"), "{text}");
         config.worker.on_demand_price_per_hour = 1.2;
         assert!(config.validate().is_ok());
+
         config.worker.price_per_hour = -1.0;
         let text = config.validate().expect_err("no amount").to_string();
         assert!(text.starts_with("worker.price_per_hour = -1: expected an amount"), "{text}");
+
         let mut config = ClusterConfig::default();
         config.http.apps_url = "https://ml.example/apps".into();
         let text = config.validate().expect_err("a path").to_string();
         assert!(text.contains("expected an address without a path"), "{text}");
+
         config.serve.body_max = ByteSize(512 << 20);
         let text = config.validate().expect_err("too large").to_string();
         assert!(text.contains("512MiB") && text.contains("256MiB"), "{text}");

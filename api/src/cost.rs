@@ -1,7 +1,7 @@
-//! The cost of a job, by the market of its workers.
+//! The cost of a job, split between spot and on-demand workers.
 //!
-//! It is stored in the job's record. Every rank counts from its placement to the end of its generation.
-//! Spares and idle slots do not count.
+//! The cost is stored in the job's record. Each rank is charged from its placement until its
+//! generation ends. Spares and idle slots are not charged.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use crate::price::{Market, SlotRate};
 
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
-/// The use of workers of one market.
+/// The usage and cost on the workers of one market (spot or on-demand).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MarketCost {
@@ -34,23 +34,24 @@ impl MarketCost {
     }
 }
 
-/// The use of all workers, up to the last write of the job's record.
+/// The usage and cost on all workers, as of the last write of the job's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cost {
-    /// On spot workers.
+    /// The cost on spot workers.
     pub spot: MarketCost,
-    /// On on-demand workers.
+    /// The cost on on-demand workers.
     pub on_demand: MarketCost,
 }
 
 impl Cost {
-    /// Adds the time of a rank on a slot.
+    /// Adds the time that a rank spent on a slot.
     pub fn charge(&mut self, rate: &SlotRate, rank_ms: u64) {
         let entry = match rate.market {
             Market::Spot => &mut self.spot,
             Market::OnDemand => &mut self.on_demand,
         };
+
         let mut used = MarketCost { rank_ms, ..MarketCost::default() };
         if let Some(prices) = &rate.prices {
             let hours = rank_ms as f64 / MS_PER_HOUR;
@@ -58,27 +59,29 @@ impl Cost {
             used.paid = prices.paid * hours;
             used.on_demand = prices.on_demand * hours;
         }
+
         *entry = entry.plus(used);
     }
 
-    /// The sum of two.
+    /// Returns the sum of two costs.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self { spot: self.spot.plus(other.spot), on_demand: self.on_demand.plus(other.on_demand) }
     }
 
-    /// Both markets together.
+    /// Returns the sum over both markets.
     pub fn total(&self) -> MarketCost {
         self.spot.plus(self.on_demand)
     }
 
-    /// Rank-milliseconds without a known price.
+    /// Returns the rank-milliseconds without a known price.
     pub fn unpriced_ms(&self) -> u64 {
         let total = self.total();
         total.rank_ms.saturating_sub(total.priced_ms)
     }
 
-    /// The saved part of the on-demand price; negative if more was paid. None if no price is known.
+    /// Returns the fraction of the on-demand price that was saved, which is negative if more was
+    /// paid. Returns `None` if no price is known.
     pub fn saved_fraction(&self) -> Option<f64> {
         let total = self.total();
         (total.on_demand > 0.0).then(|| 1.0 - total.paid / total.on_demand)
@@ -96,6 +99,7 @@ mod tests {
         let prices = Some(Prices { paid: 0.3, on_demand: 1.2 });
         cost.charge(&SlotRate { market: Market::Spot, prices }, 7_200_000);
         cost.charge(&SlotRate::default(), 1_000);
+
         let total = cost.total();
         assert_eq!((total.rank_ms, cost.unpriced_ms()), (7_201_000, 1_000));
         assert!((total.paid - 0.6).abs() < 1e-12 && (total.on_demand - 2.4).abs() < 1e-12);

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExitClass {
-    /// Without an error.
+    /// The command succeeded.
     Success = 0,
-    /// Another error, such as a full disk or a bug.
+    /// Any other error, such as a full disk or a bug.
     Internal = 1,
     /// The command line, a file or a value is not valid. Nothing was changed.
     Usage = 2,
@@ -16,7 +16,7 @@ pub enum ExitClass {
     NotFound = 3,
     /// The name is in use, or the present state does not allow the command.
     Conflict = 4,
-    /// No coordinator or no object store answered.
+    /// The coordinators or the object store did not respond.
     Unavailable = 5,
     /// The credentials, the certificate or the cluster token were refused.
     Denied = 6,
@@ -29,7 +29,7 @@ pub enum ExitClass {
 }
 
 impl ExitClass {
-    /// The process's exit code.
+    /// Returns the process exit code.
     pub fn code(self) -> u8 {
         self as u8
     }

@@ -1,23 +1,25 @@
-//! Compares numeric fingerprints: the words that name everything besides a job that can change its bits.
+//! Compares numeric fingerprints. A fingerprint is a list of words that names everything, apart
+//! from the job itself, that can change the exact bits of a result.
 
-/// How the arithmetic of a process differs from that with which a job has computed so far.
+/// How a process's arithmetic differs from the arithmetic that the job has used so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The bits are the same.
+    /// Results are bit-identical.
     None,
-    /// The same kind of host, but a release that computes other last bits. A job continues, and says so.
+    /// The host is of the same kind, but a different release changes the last bits. The job
+    /// continues and reports this.
     Upgrade,
-    /// Another kind of host, precision or library.
+    /// A different kind of host, precision or library.
     Other,
 }
 
-/// Compares the `present` fingerprint with the `former` one.
+/// Compares the `current` fingerprint with the `previous` one.
 pub fn change(former: &str, present: &str) -> Change {
     let (former, present) = (Parts::of(former), Parts::of(present));
     if former.host != present.host {
         Change::Other
     } else if (former.arithmetic, former.kernels) != (present.arithmetic, present.kernels) {
-        // Another release has other fast kernels, so the same host may refuse others.
+        // Each release has its own fast kernels, so the same host may refuse a different set.
         Change::Upgrade
     } else if former.refused != present.refused {
         Change::Other
@@ -29,15 +31,16 @@ pub fn change(former: &str, present: &str) -> Change {
 struct Parts<'a> {
     host: Vec<&'a str>,
     arithmetic: &'a str,
-    /// The digest of the sources of the GPU's kernels.
+    /// The digest of the GPU kernel sources.
     kernels: Option<&'a str>,
-    /// The fast kernels in whose place the GPU uses plain ones.
+    /// The fast kernels for which the GPU falls back to plain ones.
     refused: Option<&'a str>,
 }
 
 impl<'a> Parts<'a> {
     fn of(fingerprint: &'a str) -> Self {
-        // Releases that named no version had version 1, except for ffd6ef9, which named the threads.
+        // Releases that recorded no arithmetic version had version 1, except ffd6ef9, which
+        // recorded the thread count.
         let mut parts = Self { host: Vec::new(), arithmetic: "1", kernels: None, refused: None };
         for word in fingerprint.split(' ') {
             match word.split_once('=') {
@@ -45,11 +48,12 @@ impl<'a> Parts<'a> {
                 Some(("threads", _)) => parts.arithmetic = "0",
                 Some(("kernels", digest)) => parts.kernels = Some(digest),
                 Some(("refused", names)) => parts.refused = Some(names),
-                // The version of the arithmetic says whether these matter.
+                // The arithmetic version already captures whether these versions matter.
                 Some(("cohort" | "burn", _)) => {}
                 _ => parts.host.push(word),
             }
         }
+
         parts
     }
 }
@@ -70,6 +74,7 @@ mod tests {
         ] {
             assert_eq!(change(former, present), expected, "{former}");
         }
+
         let gpu = "cuda H100 cublas=13.1 kernels=aa";
         assert_eq!(change(gpu, "cuda H100 cublas=13.1 kernels=bb arithmetic=1"), Change::Upgrade);
         assert_eq!(change(gpu, "cuda H100 cublas=13.2 kernels=aa arithmetic=1"), Change::Other);

@@ -1,14 +1,15 @@
-//! Durations by size. Unlike percentiles, histograms of several replicas and intervals can be added.
+//! Duration histograms. Unlike percentiles, histograms from several replicas and intervals can be
+//! summed.
 //!
 //! A histogram is reported as the metrics `histogram:NAME:sum`, `…:min`, `…:max` and `…:BUCKET`. Lists of metrics hide them.
 
 use std::collections::BTreeMap;
 
-/// What the names of its metrics begin with.
+/// The name prefix of histogram metrics.
 pub const PREFIX: &str = "histogram:";
 /// Buckets from one power of two to the next. The middle of a bucket is within 2.2 % of all its values.
 const PER_DOUBLING: f64 = 16.0;
-/// Shorter durations count as this one.
+/// Shorter durations go into the bucket of this one.
 const SECONDS_MIN: f64 = 1e-6;
 
 /// The durations of one interval.
@@ -19,14 +20,14 @@ pub struct Histogram {
     extremes: Option<(f64, f64)>,
 }
 
-/// What one of its metrics says.
+/// The statistic that one of a histogram's metrics holds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Part {
     /// The sum of all durations.
     Sum,
-    /// The shortest or the longest one.
+    /// The shortest or the longest duration.
     Extreme,
-    /// How many took about so many seconds.
+    /// The number of durations of about this many seconds.
     Bucket(f64),
 }
 
@@ -40,7 +41,7 @@ impl Histogram {
         self.extremes = Some((min.min(seconds), max.max(seconds)));
     }
 
-    /// Its metrics. An empty one has none.
+    /// Returns the histogram as named metrics. An empty histogram has none.
     pub fn report(&self, name: &str) -> Vec<(String, f64)> {
         let Some((min, max)) = self.extremes else { return Vec::new() };
         let whole = [("sum", self.sum), ("min", min), ("max", max)];
@@ -51,12 +52,12 @@ impl Histogram {
         parts.map(|(part, value)| (format!("{PREFIX}{name}:{part}"), value)).collect()
     }
 
-    /// The pattern that selects the metrics of a histogram.
+    /// Returns the pattern that selects a histogram's metrics.
     pub fn pattern(name: &str) -> String {
         format!("{PREFIX}{name}:*")
     }
 
-    /// What a metric says, if it belongs to the histogram with this name.
+    /// Returns the statistic that `metric` holds, if it belongs to the histogram called `name`.
     pub fn part(name: &str, metric: &str) -> Option<Part> {
         Some(match metric.strip_prefix(PREFIX)?.strip_prefix(name)?.strip_prefix(':')? {
             "sum" => Part::Sum,

@@ -1,26 +1,30 @@
-//! One decoder for each type.
+//! Converts between JSON-compatible types, while compiling only one decoder per type.
 //!
-//! serde compiles a type's decoder again for each source: bytes, a text, a `Value`, a `&Value`. For records that is
-//! a third of the program. So large types are read from bytes only, with `serde_json::from_slice` or [`convert`].
+//! serde compiles a type's decoder again for each input: bytes, a string, a `Value`, a `&Value`.
+//! For records, that amounts to a third of the binary. Large types are therefore decoded only from
+//! bytes, with `serde_json::from_slice` or [`convert`].
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Error, Value};
 
-/// The same document as another type.
+/// Converts a document to another type by way of JSON bytes.
 ///
 /// # Errors
-/// If it is not a `T`.
+/// Fails if the document is not a valid `T`.
 pub fn convert<T: DeserializeOwned>(document: &impl Serialize) -> Result<T, Error> {
     let json = serde_json::to_vec(document)?;
     serde_json::from_slice(&json).map_err(|error| without_position(&error, &json))
 }
 
-/// Nobody has seen the bytes, so a position in them would only mislead.
+/// Removes the position from an error. It would only mislead, because the user never sees the
+/// intermediate bytes.
 fn without_position(error: &Error, json: &[u8]) -> Error {
     let text = error.to_string();
     let text = text.rsplit_once(" at line ").map_or(&*text, |(text, _)| text);
-    // The bytes are valid JSON. serde still finds a fault of syntax, and names no value, if a choice is not a text.
+
+    // The bytes are valid JSON, yet serde reports a syntax error that names no value when an enum
+    // variant is not a string.
     let rest = json.get(error.column().saturating_sub(1)..).filter(|_| error.is_syntax());
     let mut values =
         serde_json::Deserializer::from_slice(rest.unwrap_or_default()).into_iter::<Value>();
@@ -43,12 +47,14 @@ mod tests {
     fn errors_name_what_was_found_and_no_position() {
         let moment = |phase| json!({ "time_ms": 1, "generation": 2, "phase": phase, "text": "" });
         let error = |document| convert::<Moment>(&document).expect_err("wrong").to_string();
+
         assert_eq!(
             convert::<Moment>(&moment(json!("failed"))).expect("right").phase,
             Phase::Failed
         );
         assert_eq!(error(json!({ "time_ms": 1 })), "missing field `generation`");
         assert_eq!(error(moment(json!(3))), "`3` has the wrong type, or is one too many");
+
         let unknown = error(moment(json!("x at line 1")));
         assert!(
             unknown.starts_with("unknown variant `x at line 1`") && unknown.ends_with("`failed`"),

@@ -1,5 +1,7 @@
-//! The part of JSONPath that SageMaker knows, for the filters of transforms and the properties of steps:
-//! `$`, `.name`, `['a','b']`, `[0,-1]`, `[1:]` and `*`. The `$` at the beginning may be missing.
+//! The subset of JSONPath that SageMaker supports, for batch transform filters and pipeline step
+//! properties: `$`, `.name`, `['a','b']`, `[0,-1]`, `[1:]` and `*`. The leading `$` is optional.
+
+mod error;
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,17 +11,18 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+pub use self::error::JsonPathError;
 use crate::document::nearest;
 
 /// The longest path, in bytes.
 const BYTES_MAX: usize = 1_024;
-/// What a selection can have more than its document.
+/// How many bytes larger than its document a selection may become by repeating values.
 const REPEATED_BYTES_MAX: usize = 8 << 20;
 const REPEATS: &str = "the path repeats more than 8 MiB of the data: select each value once";
 /// The members by which SageMaker names the elements of lists, as in `Outputs['train']`.
 const LIST_KEYS: [&str; 5] = ["OutputName", "InputName", "MetricName", "ChannelName", "Name"];
 
-/// A way into a JSON document, or to columns of a row.
+/// A path into a JSON document, or to columns of a row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct JsonPath {
@@ -42,44 +45,45 @@ pub enum Step {
     All,
 }
 
-/// Elements of a list. Negative numbers count from its end.
+/// Selects elements of a list. Negative indices count from the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// One, which must exist.
+    /// A single element, which must exist.
     One(i64),
-    /// Those from the first number to before the second.
+    /// A half-open range of elements.
     Range(Option<i64>, Option<i64>),
 }
 
 impl JsonPath {
-    /// Its steps; none: the whole document.
+    /// Returns the path's steps. A path without steps selects the whole document.
     pub fn steps(&self) -> &[Step] {
         &self.steps
     }
 
-    /// The one value that it names. In a list, a name means the element whose `OutputName`, `MetricName` or the like it is.
+    /// Returns the single value that the path names. In a list, a name matches the element with
+    /// that `OutputName`, `MetricName` or similar key.
     ///
     /// # Errors
-    /// Says which step finds nothing, and what is there instead.
-    pub fn get<'a>(&self, document: &'a Value) -> Result<&'a Value, String> {
+    /// The error says which step found nothing, and what is there instead.
+    pub fn get<'a>(&self, document: &'a Value) -> Result<&'a Value, JsonPathError> {
         follow(&self.steps, document)
     }
 
-    /// The parts of a JSON text that it selects, with their numbers and their order as written. Several names give an
-    /// object, and other steps that select several values give a list.
+    /// Returns the selected parts of a JSON string, preserving number literals and order. Several
+    /// names yield an object, and other multi-value steps yield a list.
     ///
     /// # Errors
-    /// The text is no JSON, or lacks something that the path names.
-    pub fn select(&self, json: &str) -> Result<String, String> {
+    /// Fails if the string is not JSON, or lacks something that the path names.
+    pub fn select(&self, json: &str) -> Result<String, JsonPathError> {
         select(&self.steps, parse::<&RawValue>(json)?.get(), &mut { REPEATED_BYTES_MAX })
     }
 }
 
-/// [`JsonPath::get`] for some of the steps of a path.
+/// Like [`JsonPath::get`], for a slice of a path's steps.
 ///
 /// # Errors
-/// The same.
-pub fn follow<'a>(steps: &[Step], document: &'a Value) -> Result<&'a Value, String> {
+/// See [`JsonPath::get`].
+pub fn follow<'a>(steps: &[Step], document: &'a Value) -> Result<&'a Value, JsonPathError> {
     steps.iter().try_fold(document, |value, step| match (step, value) {
         (Step::Name(name), Value::Object(members)) => {
             members.get(name).ok_or_else(|| absent(name, members.keys().map(String::as_str)))
@@ -93,20 +97,25 @@ pub fn follow<'a>(steps: &[Step], document: &'a Value) -> Result<&'a Value, Stri
             Ok(&elements[position(*index, elements.len())?])
         }
         (Step::Name(_) | Step::Index(_), _) => Err(step.misfit(&value.to_string())),
-        _ => Err("the path selects several values, expected one".to_owned()),
+        _ => Err(JsonPathError::SeveralValues),
     })
 }
 
-/// `spare`: how many more bytes may come from selecting a value several times. Each step can multiply them.
-fn select(steps: &[Step], json: &str, spare: &mut usize) -> Result<String, String> {
+/// Applies `steps` to a JSON string. `repeat_budget` is the number of extra bytes that repeated
+/// values may still add, because every step can multiply the output.
+fn select(steps: &[Step], json: &str, spare: &mut usize) -> Result<String, JsonPathError> {
     let Some((step, rest)) = steps.split_first() else { return Ok(json.to_owned()) };
-    let mut each = |names: &[String], values: Vec<&str>| -> Result<Vec<String>, String> {
+
+    let mut each = |names: &[String], values: Vec<&str>| -> Result<Vec<String>, JsonPathError> {
         let texts = names.iter().map(String::as_str).chain(values.iter().copied());
         let bytes: usize = texts.map(|text| text.len() + 1).sum();
-        *spare = spare.checked_sub(bytes.saturating_sub(json.len())).ok_or(REPEATS)?;
+        *spare = spare
+            .checked_sub(bytes.saturating_sub(json.len()))
+            .ok_or(JsonPathError::TooManyRepeats)?;
         values.iter().map(|value| select(rest, value, spare)).collect()
     };
     let list = |values: Vec<String>| format!("[{}]", values.join(","));
+
     match (step, json.as_bytes().first()) {
         (Step::Name(name), Some(b'{')) => select(rest, member(&members(json)?, name)?, spare),
         (Step::Names(names), Some(b'{')) => {
@@ -132,12 +141,13 @@ fn select(steps: &[Step], json: &str, spare: &mut usize) -> Result<String, Strin
     }
 }
 
-/// The names and the texts of the members of a JSON object, in their order.
+/// Returns the name and raw JSON of each member of an object, in order.
 ///
 /// # Errors
-/// The text is no JSON object.
-pub fn members(json: &str) -> Result<Vec<(String, &str)>, String> {
+/// Fails if the string is not a JSON object.
+pub fn members(json: &str) -> Result<Vec<(String, &str)>, JsonPathError> {
     struct Members<'a>(Vec<(String, &'a str)>);
+
     impl<'de> Visitor<'de> for Members<'de> {
         type Value = Self;
 
@@ -152,25 +162,33 @@ pub fn members(json: &str) -> Result<Vec<(String, &str)>, String> {
             Ok(self)
         }
     }
+
     impl<'de> Deserialize<'de> for Members<'de> {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
             deserializer.deserialize_map(Self(Vec::new()))
         }
     }
+
     Ok(parse::<Members<'_>>(json)?.0)
 }
 
-fn member<'a>(members: &[(String, &'a str)], name: &str) -> Result<&'a str, String> {
+fn member<'a>(members: &[(String, &'a str)], name: &str) -> Result<&'a str, JsonPathError> {
     let found = members.iter().rfind(|(known, _)| known == name).map(|(_, value)| *value);
     found.ok_or_else(|| absent(name, members.iter().map(|(known, _)| known.as_str())))
 }
 
-fn parse<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, String> {
-    serde_json::from_str(json).map_err(|error| format!("it is not JSON: {error}"))
+fn parse<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, JsonPathError> {
+    serde_json::from_str(json).map_err(JsonPathError::InvalidJson)
 }
 
-fn absent<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let known: Vec<&str> = known.take(1_000).collect();
+fn absent<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> JsonPathError {
+    let known = known.take(1_000).map(str::to_owned).collect();
+    JsonPathError::MissingMember { name: name.to_owned(), known }
+}
+
+/// Formats the message for a missing member, suggesting the closest known name.
+fn describe_missing_member(name: &str, known: &[String]) -> String {
+    let known: Vec<&str> = known.iter().map(String::as_str).collect();
     match nearest(name, &known) {
         Some(near) => format!("there is no `{name}`: did you mean `{near}`?"),
         None if known.is_empty() => format!("there is no `{name}`, and nothing else"),
@@ -181,22 +199,24 @@ fn absent<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-fn position(index: i64, length: usize) -> Result<usize, String> {
+fn position(index: i64, length: usize) -> Result<usize, JsonPathError> {
     let at = if index < 0 { index.saturating_add(length as i64) } else { index };
     let at = usize::try_from(at).ok().filter(|at| *at < length);
-    at.ok_or_else(|| format!("there is no [{index}] among {length}, counted from 0"))
+    at.ok_or(JsonPathError::IndexOutOfBounds { index, length })
 }
 
 impl Step {
-    /// What it selects of a list or a row with this many elements.
+    /// Returns the indices that this step selects from a list or row of this length.
     ///
     /// # Errors
-    /// It has names, or a number that is too large.
-    pub fn positions(&self, length: usize) -> Result<Vec<usize>, String> {
+    /// Fails if the step selects by name, an index is out of range, or too many values are
+    /// repeated.
+    pub fn positions(&self, length: usize) -> Result<Vec<usize>, JsonPathError> {
         let bound = |number: i64| {
             let at = if number < 0 { number.saturating_add(length as i64) } else { number };
             at.clamp(0, length as i64) as usize
         };
+
         match self {
             Self::Index(index) => Ok(vec![position(*index, length)?]),
             Self::All => Ok((0..length).collect()),
@@ -208,13 +228,13 @@ impl Step {
                     }
                 }
                 let is_small = all.len() <= length + REPEATED_BYTES_MAX / 2;
-                if is_small { Ok(all) } else { Err(REPEATS.to_owned()) }
+                if is_small { Ok(all) } else { Err(JsonPathError::TooManyRepeats) }
             }),
             Self::Name(_) | Self::Names(_) => Err(self.misfit("[")),
         }
     }
 
-    fn misfit(&self, json: &str) -> String {
+    fn misfit(&self, json: &str) -> JsonPathError {
         let found = match json.as_bytes().first() {
             Some(b'{') => "an object",
             Some(b'[') => "a list",
@@ -223,41 +243,44 @@ impl Step {
             Some(b't' | b'f') => "a truth value",
             _ => "a number",
         };
+
         match self {
-            Self::Name(name) => format!("found {found}, expected an object with `{name}`"),
-            Self::Names(names) => format!("found {found}, expected an object with `{}`", names[0]),
-            _ => format!("found {found}, expected a list"),
+            Self::Name(name) => JsonPathError::ExpectedObject { found, name: name.clone() },
+            Self::Names(names) => JsonPathError::ExpectedObject { found, name: names[0].clone() },
+            _ => JsonPathError::ExpectedList { found },
         }
     }
 }
 
 impl FromStr for JsonPath {
-    type Err = String;
+    type Err = JsonPathError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, JsonPathError> {
         if text.len() > BYTES_MAX {
-            return Err(format!("the path has {} bytes, expected at most {BYTES_MAX}", text.len()));
+            return Err(JsonPathError::TooLong { bytes: text.len() });
         }
+
         let whole = match text.trim().strip_prefix('$') {
             Some(rest) => rest.to_owned(),
             None if text.trim().starts_with('[') => text.trim().to_owned(),
             None => format!(".{}", text.trim()),
         };
+
         let (mut rest, mut steps) = (whole.as_str(), Vec::new());
         while !rest.is_empty() {
-            let (step, after) = step(rest).ok_or_else(|| {
-                format!(
-                    "cannot read the path `{text}` at `{rest}`: expected .name, ['a','b'], [0,-1], [1:] or [*]"
-                )
+            let (step, after) = step(rest).ok_or_else(|| JsonPathError::Syntax {
+                path: text.to_owned(),
+                rest: rest.to_owned(),
             })?;
             steps.push(step);
             rest = after;
         }
+
         Ok(Self { text: text.to_owned(), steps })
     }
 }
 
-/// The first step of a text, and what follows it.
+/// Parses the first step of a path, and returns it with the remainder.
 fn step(text: &str) -> Option<(Step, &str)> {
     let text = text.strip_prefix('.').filter(|rest| rest.starts_with('[')).unwrap_or(text);
     if let Some(rest) = text.strip_prefix('.') {
@@ -265,6 +288,7 @@ fn step(text: &str) -> Option<(Step, &str)> {
         let step = if name == "*" { Step::All } else { Step::Name(name.to_owned()) };
         return (!name.is_empty()).then_some((step, rest));
     }
+
     let mut rest = text.strip_prefix('[')?.trim_start();
     let mut names = Vec::new();
     while let Some(quote) = rest.chars().next().filter(|first| matches!(first, '\'' | '"')) {
@@ -276,10 +300,12 @@ fn step(text: &str) -> Option<(Step, &str)> {
         }
         rest = after.trim_start().strip_prefix(',')?.trim_start();
     }
+
     let (inner, rest) = rest.split_once(']').filter(|_| names.is_empty())?;
     if inner.trim() == "*" {
         return Some((Step::All, rest));
     }
+
     let bound = |text: &str| match text.trim() {
         "" => Some(None),
         number => number.parse().ok().map(Some),
@@ -288,6 +314,7 @@ fn step(text: &str) -> Option<(Step, &str)> {
         Some((from, to)) => Some(Part::Range(bound(from)?, bound(to)?)),
         None => bound(text)?.map(Part::One),
     };
+
     let parts: Vec<Part> = inner.split(',').map(part).collect::<Option<_>>()?;
     Some((
         if let [Part::One(index)] = parts[..] { Step::Index(index) } else { Step::Parts(parts) },
@@ -319,7 +346,8 @@ mod tests {
             "Outputs": [{ "OutputName": "test" }, { "OutputName": "train", "S3Output": { "S3Uri": "s3://b" } }],
             "metrics": { "mse": { "value": 2.5 }, "a.b": [1, 2] },
         });
-        let get = |text| path(text).get(&document).cloned();
+        let get = |text| path(text).get(&document).cloned().map_err(String::from);
+
         assert_eq!(get("Outputs['train'].S3Output.S3Uri"), Ok(json!("s3://b")));
         assert_eq!(get("$.metrics.mse.value"), Ok(json!(2.5)));
         assert_eq!(get("metrics[\"a.b\"][-1]"), Ok(json!(2)));
@@ -335,7 +363,8 @@ mod tests {
     fn selections_keep_numbers_and_order() {
         let json =
             r#" {"z": 12345678901234567890123, "f": [1.10, 2, 3, 4], "o": [{"a": 1}, {"a": 2}]}"#;
-        let select = |text| path(text).select(json).unwrap_or_else(|error| error);
+        let select = |text| path(text).select(json).unwrap_or_else(String::from);
+
         assert_eq!(select("$['z', 'f']"), r#"{"z":12345678901234567890123,"f":[1.10, 2, 3, 4]}"#);
         assert_eq!(select("$.f[0,2:]"), "[1.10,3,4]");
         assert_eq!(select("$.f[:-3]"), "[1.10]");
@@ -349,6 +378,7 @@ mod tests {
         for text in ["", "$..a", "$[?(@.a)]", "$[1", "$['a',0]", "$[1:2:3]", "$a", "a.", "$[]"] {
             assert!(text.parse::<JsonPath>().is_err(), "{text}");
         }
+
         let signs = ["$", ".", "[", "]", "'", ",", ":", "-1", "é", "*"];
         for number in 0..100_000_usize {
             let text: String = (0..5).map(|at| signs[number / 10_usize.pow(at) % 10]).collect();
@@ -364,11 +394,19 @@ mod tests {
         let value = format!("\"{}\"", "a".repeat(1 << 16));
         let lists = format!("{}{value}{}", "[".repeat(40), "]".repeat(40));
         let objects = format!("{}{value}{}", "{\"a\":".repeat(40), "}".repeat(40));
+
         for (step, json) in [("[0,0]", &lists), ("[:,:]", &lists), ("['a','a']", &objects)] {
-            assert_eq!(path(&step.repeat(40)).select(json), Err(REPEATS.into()));
+            assert_eq!(
+                path(&step.repeat(40)).select(json).map_err(String::from),
+                Err(REPEATS.into())
+            );
         }
-        assert_eq!(path("[0,0][:,:]").select("[[1]]").as_deref(), Ok("[[1,1],[1,1]]"));
+
+        assert_eq!(
+            path("[0,0][:,:]").select("[[1]]").map_err(String::from).as_deref(),
+            Ok("[[1,1],[1,1]]")
+        );
         let ranges = path(&format!("[{}:]", ":,".repeat(500)));
-        assert_eq!(ranges.steps()[0].positions(1 << 20), Err(REPEATS.into()));
+        assert_eq!(ranges.steps()[0].positions(1 << 20).map_err(String::from), Err(REPEATS.into()));
     }
 }

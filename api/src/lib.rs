@@ -1,6 +1,6 @@
-//! All data that processes exchange or store: the gRPC services, cluster.toml, job.toml, records, events
-//! and messages. It re-exports its two parts `api/job` and `api/tls`, on which the numeric crates depend instead, and
-//! uses no other crate of the project.
+//! All data that processes exchange or store: the gRPC services, cluster.toml, job.toml, records,
+//! events and messages. This crate re-exports `api/job` and `api/tls`, which the numeric crates
+//! depend on directly, and uses no other crate in the project.
 
 #![forbid(unsafe_code)]
 
@@ -12,6 +12,7 @@ pub mod cleanup;
 pub mod config;
 pub mod cost;
 pub mod diagnosis;
+pub mod exec;
 pub mod exit;
 pub mod fingerprint;
 mod hex;
@@ -40,8 +41,8 @@ pub mod pb {
 
 pub use address::Address;
 pub use api_job::{
-    data_report, displayed_as_written, document, ids, is_default, job, picture, queue, resources,
-    retired, rules, schema, shown, space, units, written_as_text,
+    data_report, displayed_as_written, document, error_into_message, ids, is_default, job, picture,
+    queue, resources, retired, rules, schema, shown, space, units, written_as_text,
 };
 pub use exit::ExitClass;
 pub use hex::hex;

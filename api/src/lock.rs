@@ -1,8 +1,9 @@
-//! Locks a mutex, also after a panic.
+//! Locks a mutex even if it is poisoned.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Ignores that another thread has panicked while it held the lock. Use it for values that no panic can leave half changed.
+/// Locks a mutex, ignoring poisoning. Use it only for values that a panic cannot leave half
+/// updated.
 pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

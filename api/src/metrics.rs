@@ -1,5 +1,5 @@
-//! Metrics in JSON, which has no numbers for NaN and infinity. Such values are texts in a field of their own,
-//! `not_finite`, so that the field `metrics` contains only numbers.
+//! Encodes metrics in JSON, which cannot represent NaN or infinity. Such values become strings in a
+//! separate `not_finite` field, so that `metrics` contains only numbers.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub fn split(mut metrics: BTreeMap<String, f64>) -> (BTreeMap<String, f64>, NotF
     (metrics, not_finite)
 }
 
-/// The reverse of [`split`].
+/// Reverses [`split_non_finite`].
 pub fn join(mut metrics: BTreeMap<String, f64>, not_finite: &NotFinite) -> BTreeMap<String, f64> {
     let value = |text: &String| text.parse().unwrap_or(f64::NAN);
     metrics.extend(not_finite.iter().map(|(name, text)| (name.clone(), value(text))));

@@ -1,8 +1,9 @@
-//! What a process may contact outside the cluster. Everything that has a default host asks here before it uses it.
-//! `docs/reference/outside-hosts.md` lists these hosts.
+//! Offline mode, which limits the hosts that a process may contact outside the cluster. Code that
+//! has a default host checks here before using it. `docs/reference/outside-hosts.md` lists these
+//! hosts.
 //!
-//! A process is offline if its cluster.toml says so, or if it has [`OFFLINE_VARIABLE`]. It passes that variable on to the
-//! processes that it starts, with [`variables`].
+//! A process is offline if its cluster.toml says so, or if [`OFFLINE_VARIABLE`] is set.
+//! [`child_env`] passes that variable on to child processes.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Has the same effect as `cluster.offline = true`.
 pub const OFFLINE_VARIABLE: &str = "COHORT_OFFLINE";
 
-/// These switch off the reports and the checks for new versions of libraries that programs often use.
+/// Environment variables that disable telemetry and update checks in common libraries.
 pub const NO_TELEMETRY: [(&str, &str); 9] = [
-    // transformers would ask a service of Hugging Face to convert a model that it has loaded.
+    // Otherwise transformers asks a Hugging Face service to convert each model that it loads.
     ("DISABLE_SAFETENSORS_CONVERSION", "true"),
     ("DO_NOT_TRACK", "1"),
     ("HF_HUB_DISABLE_TELEMETRY", "1"),
@@ -26,7 +27,7 @@ pub const NO_TELEMETRY: [(&str, &str); 9] = [
 
 static IS_OFFLINE: AtomicBool = AtomicBool::new(false);
 
-/// A call that was not made.
+/// A host was not contacted, because this process is offline.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{what} is not contacted, because Cohort is offline (`offline = true` in cluster.toml, or COHORT_OFFLINE): {remedy}"
@@ -41,19 +42,20 @@ pub fn go_offline() {
     IS_OFFLINE.store(true, Ordering::Relaxed);
 }
 
-/// Whether this process may only contact hosts that the user has named.
+/// Returns whether this process may contact only hosts that the user has named.
 pub fn is_offline() -> bool {
     let variable = || std::env::var_os(OFFLINE_VARIABLE).unwrap_or_default();
     IS_OFFLINE.load(Ordering::Relaxed) || is_on(&variable().to_string_lossy())
 }
 
-/// A value with a typing error must not allow calls.
+/// Treats everything but an explicit "off" value as enabled, so that a typo cannot allow outside
+/// calls.
 fn is_on(value: &str) -> bool {
     !["", "0", "false", "no", "off"].contains(&value.trim().to_lowercase().as_str())
 }
 
-/// Asks whether a host may be contacted that the user has not named. `what`: the host in words, such as "Docker Hub".
-/// `remedy`: how to name it, or to do without it.
+/// Checks that a host that the user has not named may be contacted. `host` describes it, such as
+/// "Docker Hub". `remedy` says how to name it or do without it.
 pub fn check(what: &str, remedy: &str) -> Result<(), Forbidden> {
     match is_offline() {
         true => Err(Forbidden { what: what.to_owned(), remedy: remedy.to_owned() }),
@@ -61,13 +63,14 @@ pub fn check(what: &str, remedy: &str) -> Result<(), Forbidden> {
     }
 }
 
-/// Whether the host of a URL is this machine.
+/// Returns whether the host of a URL is this machine.
 pub fn is_loopback(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// What to add to the environment of a new process. `has` says whether that has a variable already.
+/// Returns the variables to add to a child process's environment. `is_set` says whether the child
+/// already has a variable.
 pub fn variables(has: impl Fn(&str) -> bool) -> Vec<(&'static str, &'static str)> {
     variables_if(is_offline(), &has)
 }
@@ -80,7 +83,8 @@ fn variables_if(is_offline: bool, has: &dyn Fn(&str) -> bool) -> Vec<(&'static s
     all
 }
 
-/// The same for a Python program or a program of the user, whose libraries have default hosts of their own.
+/// Like [`child_env`], for a Python or user program, whose libraries have default hosts of their
+/// own.
 pub fn variables_of_program(has: impl Fn(&str) -> bool) -> Vec<(&'static str, &'static str)> {
     variables_of_program_if(is_offline(), &has)
 }
@@ -89,12 +93,13 @@ fn variables_of_program_if(
     is_offline: bool,
     has: &dyn Fn(&str) -> bool,
 ) -> Vec<(&'static str, &'static str)> {
-    // Each switch, and the variable that names a host instead.
+    // Each offline switch, with the variable through which the user can name a host instead.
     let switches = [
         (("HF_HUB_OFFLINE", "1"), "HF_ENDPOINT"),
         (("AWS_EC2_METADATA_DISABLED", "true"), "AWS_EC2_METADATA_SERVICE_ENDPOINT"),
     ];
     let needed = switches.into_iter().filter(|(_, naming)| is_offline && !has(naming));
+
     let mut all = variables_if(is_offline, has);
     all.extend(needed.map(|(switch, _)| switch));
     all
@@ -126,6 +131,7 @@ mod tests {
             let all = variables_of_program_if(true, &|name| name == has);
             Vec::from_iter(all[NO_TELEMETRY.len()..].iter().map(|(name, _)| *name))
         };
+
         let all = [OFFLINE_VARIABLE, "HF_HUB_OFFLINE", "AWS_EC2_METADATA_DISABLED"];
         assert_eq!(names(""), all);
         assert_eq!(names(OFFLINE_VARIABLE), all, "a job cannot switch it off");

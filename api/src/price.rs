@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Market {
-    /// The user keeps it as long as needed.
+    /// The user keeps the host as long as needed.
     #[default]
     OnDemand,
-    /// The provider can take it back at any time.
+    /// The provider can reclaim the host at any time.
     Spot,
 }
 
@@ -24,16 +24,16 @@ api_job::displayed_as_written!(Market);
 pub struct HostPrice {
     /// The market.
     pub market: Market,
-    /// Price per hour; absent: not known.
+    /// Price per hour. `None` if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub price: Option<f64>,
-    /// Price per hour of the same host on demand; absent: the same as `price` for an on-demand host.
+    /// Hourly on-demand price of the same host. For an on-demand host, it defaults to `price`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_demand: Option<f64>,
 }
 
 impl HostPrice {
-    /// The price of one of its `slots`. An invalid price counts as not known.
+    /// Returns the price of one of the host's `slots`. An invalid price counts as unknown.
     pub fn per_slot(&self, slots: u32) -> SlotRate {
         let is_amount = |price: &f64| price.is_finite() && *price >= 0.0;
         let on_demand = self.on_demand.or(match self.market {
@@ -41,6 +41,7 @@ impl HostPrice {
             Market::Spot => None,
         });
         let both = self.price.filter(is_amount).zip(on_demand.filter(is_amount));
+
         let part = f64::from(slots.max(1));
         let prices =
             both.map(|(paid, on_demand)| Prices { paid: paid / part, on_demand: on_demand / part });
@@ -52,9 +53,9 @@ impl HostPrice {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SlotRate {
-    /// The market of its host.
+    /// The market of the slot's host.
     pub market: Market,
-    /// The prices; absent: not known.
+    /// The prices. `None` if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prices: Option<Prices>,
 }
@@ -77,8 +78,10 @@ mod tests {
         let spot = HostPrice { market: Market::Spot, price: Some(1.0), on_demand: Some(4.0) };
         let prices = spot.per_slot(4).prices;
         assert_eq!(prices, Some(Prices { paid: 0.25, on_demand: 1.0 }));
+
         let plain = HostPrice { price: Some(4.0), ..HostPrice::default() };
         assert_eq!(plain.per_slot(2).prices, Some(Prices { paid: 2.0, on_demand: 2.0 }));
+
         for unknown in [
             HostPrice::default(),
             HostPrice { on_demand: None, ..spot },

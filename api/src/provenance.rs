@@ -1,6 +1,7 @@
-//! What a job or command was made of: its source, its Python packages and its data.
+//! The provenance of a job or command: its source code, Python packages and data.
 //!
-//! The client that submits it knows its [`Origin`]. The worker of its first process finds its [`Provenance`].
+//! The submitting client records the [`SubmissionOrigin`]. The worker that runs the first process
+//! detects the [`Provenance`].
 
 use std::collections::BTreeMap;
 
@@ -11,25 +12,26 @@ use serde_json::{Value, json};
 use crate::spec::buckets::SourceId;
 use crate::tracking::Dataset;
 
-/// Python packages by their names. A value is a version. ` # ` and a remark follow if no index has that version.
+/// Python package versions, keyed by package name. If no index has the version, ` # ` and a remark
+/// follow it.
 pub type Packages = BTreeMap<String, String>;
-/// Lists of packages by their digests.
+/// Package lists, keyed by digest.
 pub type PackageLists = BTreeMap<String, Packages>;
 
-/// What the worker of the first process has found.
+/// The code and environment that a run used, as detected by the worker of its first process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Provenance {
-    /// The version of the worker's program.
+    /// The version of the worker's binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Of the folder of a command that runs in place.
+    /// The git state of the working folder, for a command that runs in place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub git: Option<Box<Git>>,
     /// A copy of the code in that folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<SourceId>,
-    /// A digest of the names and the content of the files in that copy, or in the folder that was sent along.
+    /// A digest of the file names and contents in that copy, or in the uploaded folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_digest: Option<String>,
     /// The Python packages.
@@ -41,12 +43,12 @@ pub struct Provenance {
 }
 
 impl Provenance {
-    /// Whether nothing is known.
+    /// Returns whether nothing is known.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// A sentence for everything that a rerun has found to be different from the original.
+    /// Returns one sentence for each way in which a rerun differs from the original.
     pub fn changes_since(&self, original: &Repeated, data: &[Dataset]) -> Vec<String> {
         let packages = self.packages.as_ref().map(|packages| &packages.digest);
         let others = [
@@ -58,10 +60,10 @@ impl Provenance {
         data.iter().filter_map(|found| found.change_since(original)).chain(others).collect()
     }
 
-    /// Takes everything that `newer` knows.
+    /// Merges in the fields that `newer` has set.
     pub fn update(&mut self, newer: Self) {
         let older = std::mem::take(self);
-        // The copy of an earlier generation would not fit the newer commit.
+        // A code copy from an earlier generation would not match the newer commit.
         let source = if newer.git.is_some() || newer.code.is_some() { &newer } else { &older };
         *self = Self {
             git: source.git.clone(),
@@ -83,13 +85,14 @@ pub struct PackageList {
     pub count: usize,
 }
 
-/// What the digest of a data channel covers.
+/// The information that a data channel's digest covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DigestOf {
     /// The names and all bytes of the files.
     #[serde(rename = "content")]
     Content,
-    /// Their names, sizes and modification times, because they are too large or too many.
+    /// The file names, sizes and modification times, because the files are too large or too many to
+    /// hash.
     #[serde(rename = "names, sizes and times")]
     Times,
     /// The names, sizes and entity tags of the objects on an S3 server.
@@ -105,21 +108,22 @@ pub enum DigestOf {
 pub struct DataDigest {
     /// 32 hexadecimal digits; MLflow allows 36.
     pub digest: String,
-    /// What it covers.
+    /// The information that the digest covers.
     pub of: DigestOf,
     /// The number of files.
     pub files: u64,
-    /// Their size.
+    /// The total size of the files.
     pub bytes: u64,
 }
 
 impl Dataset {
-    /// A data channel, as MLflow's clients describe their data.
+    /// Describes a data channel the way MLflow clients describe a dataset.
     pub fn of_channel(name: &str, uri: &str, found: Option<DataDigest>) -> Self {
         let profile = match &found {
             Some(it) => json!({ "files": it.files, "bytes": it.bytes, "digest_of": it.of }),
             None => json!({ "digest_of": DigestOf::Nothing }),
         };
+
         Self {
             name: name.to_owned(),
             digest: found.map(|found| found.digest).unwrap_or_default(),
@@ -133,16 +137,19 @@ impl Dataset {
         }
     }
 
-    /// A sentence if these are not the data of the original.
+    /// Returns a message if this dataset differs from the original run's, or cannot be compared
+    /// with it.
     pub fn change_since(&self, original: &Repeated) -> Option<String> {
         let (run, name, digest) = (&original.run, &self.name, &self.digest);
         let former = original.data.get(name).filter(|it| *it != digest || it.is_empty())?;
+
         let doubt = match self.digest_of()? {
             DigestOf::Content | DigestOf::Nothing => "",
             DigestOf::Times | DigestOf::EntityTags => {
                 "; a copy of the same bytes, as after a restore, can also have another digest"
             }
         };
+
         Some(match digest.is_empty() || former.is_empty() {
             true => {
                 format!("the data of channel `{name}` could not be compared with those of `{run}`")
@@ -153,19 +160,20 @@ impl Dataset {
         })
     }
 
-    /// Where the data are, without the JSON around it.
+    /// Returns the dataset's URI, extracted from its JSON source.
     pub fn address(&self) -> String {
         let source: Value = serde_json::from_str(&self.source).unwrap_or_default();
         source["uri"].as_str().or(source["url"].as_str()).unwrap_or(&self.source).to_owned()
     }
 
-    /// A member of its profile, or `null`.
+    /// Returns a field of the dataset's profile, or `null`.
     pub fn figure(&self, name: &str) -> Value {
         let profile = self.profile.as_deref().and_then(|text| serde_json::from_str(text).ok());
         profile.and_then(|profile: Value| profile.get(name).cloned()).unwrap_or_default()
     }
 
-    /// What its digest covers. `None`: it is no channel, and a program has logged it.
+    /// Returns what the digest covers, or `None` if a program logged this dataset and it is not a
+    /// channel.
     pub fn digest_of(&self) -> Option<DigestOf> {
         serde_json::from_value(self.figure("digest_of")).ok()
     }

@@ -12,14 +12,14 @@ pub struct RandomError;
 /// Length of the secret that the ranks of a job share.
 pub const SECRET_BYTES: usize = 32;
 
-/// `N` random bytes in hexadecimal digits.
+/// Returns `N` random bytes as hexadecimal digits.
 pub fn random_hex<const N: usize>() -> Result<String, RandomError> {
     let mut bytes = [0_u8; N];
     ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| RandomError)?;
     Ok(hex(bytes))
 }
 
-/// A random number.
+/// Returns a random number.
 pub fn random_u64() -> Result<u64, RandomError> {
     let mut bytes = [0_u8; 8];
     ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| RandomError)?;

@@ -1,7 +1,9 @@
 //! The records of jobs, checkpoints, models and endpoints in the transaction log.
 //!
-//! They are stored as JSON. Every field of a status has a default, so that a record of an older
-//! version can still be read.
+//! Records are stored as JSON. Every status field has a default, so that records from older
+//! versions can still be read.
+//!
+//! A workload's *gang* is its current group of processes, and each new gang is a *generation*.
 
 pub(crate) mod checkpoint;
 mod envelope;
@@ -45,18 +47,19 @@ pub const KIND_CHECKPOINT: &str = "checkpoint";
 pub const KIND_MODEL: &str = "model";
 /// Kind of [`ReplicasRecord`]s; the key is the workload's id.
 pub const KIND_REPLICAS: &str = "replicas";
-/// Kind of the records that own replicas; the id is the name. The releases up to 2e51e9c called the replicas so.
+/// Kind of the records that own replicas; the id is the name. Releases up to 2e51e9c used this kind
+/// for the replicas themselves.
 pub const KIND_ENDPOINT: &str = "endpoint";
 /// Kind of [`NameRecord`]s; the key is `<kind>/<name>`.
 pub const KIND_NAME: &str = "name";
 /// Kind of [`DrainRecord`]s; the id is the worker's name.
 pub const KIND_DRAIN: &str = "drain";
-/// Used for workers in answers; workers have no record.
+/// Used for workers in responses. Workers have no record.
 pub const KIND_WORKER: &str = "worker";
 /// Used in requests for a workload of any kind; no record has it.
 pub const KIND_WORKLOAD: &str = "workload";
 
-/// What users call a record of a kind.
+/// Returns the user-facing name of a record kind.
 pub fn noun(kind: &str) -> &str {
     if kind == KIND_REPLICAS { KIND_ENDPOINT } else { kind }
 }
@@ -66,17 +69,17 @@ pub fn noun(kind: &str) -> &str {
 pub struct Placement {
     /// The rank (train) or replica (serve).
     pub rank: Rank,
-    /// The worker that runs it.
+    /// The worker that runs the process.
     pub worker: Name,
-    /// The generation and rank as which its process was started; absent: the current ones. A process
-    /// that continues in a later generation keeps its task id, even if its rank changes.
+    /// The generation and rank that the process started as, or `None` for the current ones. A
+    /// process that continues in a later generation keeps its task id, even if its rank changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_as: Option<StartedAs>,
     /// Number of the process among the workload's processes on the same worker. It selects the device
     /// and never changes.
     #[serde(default)]
     pub local_rank: u32,
-    /// Ids of its GPUs. Only a replica that replaces it may use them, too.
+    /// The ids of the process's GPUs. Only a replica that replaces it may share them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<u32>,
     /// An address at which this process of a command may listen. No other process gets its port.
@@ -103,13 +106,22 @@ pub struct StartedAs {
 }
 
 impl Placement {
-    /// The place of a new process.
+    /// Creates the placement of a new process.
     pub fn new(rank: Rank, worker: Name, local_rank: u32) -> Self {
-        let (started_as, gpus, address, model, instance, serving) = Default::default();
-        Self { rank, worker, started_as, local_rank, gpus, address, model, instance, serving }
+        Self {
+            rank,
+            worker,
+            started_as: None,
+            local_rank,
+            gpus: Vec::new(),
+            address: None,
+            model: None,
+            instance: None,
+            serving: None,
+        }
     }
 
-    /// The task id of the process; `generation` is the current one of `workload`.
+    /// Returns the process's task id. `generation` is the workload's current generation.
     pub fn task(&self, workload: &Name, generation: Generation) -> TaskId {
         let StartedAs { generation, rank } =
             self.started_as.unwrap_or(StartedAs { generation, rank: self.rank });
@@ -122,11 +134,11 @@ impl Placement {
 pub struct Failure {
     /// The generation that failed.
     pub generation: Generation,
-    /// The rank that failed first; absent: a worker was lost with several ranks.
+    /// The rank that failed first. `None` if a worker with several ranks was lost.
     pub rank: Option<Rank>,
     /// The worker of the rank.
     pub worker: Name,
-    /// What happened.
+    /// How the process ended.
     pub cause: ExitCause,
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub time_ms: u64,
@@ -136,7 +148,7 @@ pub struct Failure {
 pub type Workload<S> = Record<S, JobStatus, Name>;
 
 impl JobRecord {
-    /// A job whose name was not used before.
+    /// Creates the record of a job whose name has not been used before.
     pub fn new(spec: JobSpec, status: JobStatus) -> Self {
         let (id, name, tags) = (spec.name.clone(), spec.name.clone(), spec.tags.clone());
         Self { tags, ..Self::of(id, name, spec, status) }
@@ -158,33 +170,34 @@ pub struct NameRecord {
     pub versions: u32,
 }
 
-/// A reason that says what a workload waits for. It ends when the workload gets another reason.
+/// Why a workload is waiting. This applies only until the workload's status gets a different
+/// reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// The same for programs.
+    /// The machine-readable cause.
     pub cause: Cause,
-    /// The reason.
+    /// The human-readable reason.
     pub reason: String,
 }
 
 impl JobStatus {
-    /// Gives it a reason that says what it waits for.
+    /// Records what the workload is waiting for, and makes that its reason.
     pub fn wait_for(&mut self, wait: Wait) {
         self.reason.clone_from(&wait.reason);
         self.wait = Some(wait);
     }
 }
 
-/// What the processes of a command are.
+/// How a command's processes interact with the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Processes {
-    /// They know nothing of the cluster. If one is lost, all start again.
+    /// The processes are unaware of the cluster. If one is lost, all restart.
     #[default]
     Plain,
-    /// They follow the same orders as the ranks of a job.
+    /// The processes follow the same orders as a job's ranks.
     Ranks,
-    /// They were ranks, and their training loop has ended.
+    /// The processes were ranks, and their training loop has ended.
     Released,
 }
 
@@ -194,18 +207,20 @@ pub enum Processes {
 pub struct JobStatus {
     /// The phase.
     pub phase: Phase,
-    /// Why it is in this phase, in one sentence.
+    /// Why the workload is in this phase, in one sentence.
     pub reason: String,
-    /// What it waits for, if its reason is about that.
+    /// The cause of the wait, if `reason` is about waiting.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait: Option<Wait>,
     /// Number of the current or last group of processes; 0 before the first.
     pub generation: Generation,
-    /// The last generation that ran on another cluster, which has its logs and metrics; 0 unless it was adopted.
+    /// The last generation that ran on another cluster, which has its logs and metrics. 0 unless
+    /// the run was adopted.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub adopted_generation: Generation,
-    /// The processes of the current generation. While the workload is queued, and after its end:
-    /// those of the last generation, until all have ended and everything they wrote is recorded.
+    /// The processes of the current generation. Once the workload is queued again or has ended,
+    /// this holds the last generation's processes until they have all exited and their output is
+    /// recorded.
     pub gang: Vec<Placement>,
     /// Ranks of the current generation that have completed while others still run.
     pub completed: Vec<Rank>,
@@ -215,10 +230,10 @@ pub struct JobStatus {
     /// How many of its `retries` a command has used. Progress does not give them back.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub retried: u32,
-    /// The workers that it avoids because its setup failed there.
+    /// The workers to avoid because setup failed there.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub setup: SetupAttempts,
-    /// What the processes of a command are in the current or last generation.
+    /// The mode of a command's processes in the current or last generation.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub processes: Processes,
     /// A user stopped the job while its ranks were not connected. They connect once more to write a
@@ -228,18 +243,19 @@ pub struct JobStatus {
     /// The error with which the job will fail as soon as its ranks have written a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fails_with: Option<String>,
-    /// Why it makes room for another workload, until its tasks have ended.
+    /// Why the workload is being preempted. Set until its tasks have ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preempted: Option<String>,
-    /// How often it was preempted.
+    /// Number of times the workload was preempted.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub preemptions: u32,
-    /// Digests of the queued workloads that it has started ahead of, which may be of other projects. It gives way to them.
+    /// Digests of the queued workloads, possibly from other projects, that this one started ahead
+    /// of. It yields to them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub overtook: BTreeSet<u64>,
     /// Number of generations after the first.
     pub restarts: u64,
-    /// How many of them continued from the state that ranks had in memory.
+    /// Number of restarts that continued from the ranks' in-memory state.
     pub regroups: u64,
     /// Number of spares started in the current generation, so that each gets its own task id.
     pub spares_started: u32,
@@ -252,20 +268,20 @@ pub struct JobStatus {
     pub furthest: Step,
     /// The last step that was reported before the record was written.
     pub reported: Step,
-    /// How its time was used.
+    /// How the workload's time was used.
     pub goodput: Goodput,
-    /// The cost of its ranks.
+    /// The cost of the workload's ranks.
     pub cost: Cost,
-    /// The price of a slot on each of its current workers.
+    /// The price of a slot on each current worker.
     pub rates: BTreeMap<Name, SlotRate>,
     /// Time up to which `goodput` and `cost` are counted, in milliseconds since the Unix epoch.
     pub accounted_ms: Option<u64>,
-    /// The latest changes of its phase.
+    /// The most recent phase changes.
     pub history: Vec<Moment>,
-    /// Its latest failures and checkpoints.
+    /// The most recent failures and checkpoints.
     #[serde(skip_serializing_if = "Timeline::is_empty")]
     pub timeline: Timeline,
-    /// What its ranks found in each data channel.
+    /// The ranks' report on each data channel.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<ChannelReport>,
     /// Numeric fingerprint of the first ranks. With `determinism = "strict"`, only ranks with the same
@@ -273,22 +289,22 @@ pub struct JobStatus {
     pub fingerprint: Option<String>,
     /// The newest checkpoint.
     pub checkpoint: Option<CheckpointFact>,
-    /// The last metrics that its processes have reported.
+    /// The last metrics that the processes reported.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, f64>,
-    /// Those whose last value is NaN or infinite. They are not in `metrics`.
+    /// The metrics whose last value is NaN or infinite. These are not in `metrics`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub not_finite: crate::metrics::NotFinite,
-    /// Why some of its metrics are not kept.
+    /// Why some metrics are not kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// What each of its rules says.
+    /// The verdict of each rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Verdict>,
-    /// The rule because of which it stops or has stopped.
+    /// The rule that stopped, or is stopping, the workload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stopped_by: Option<String>,
-    /// The marks that it has reached, in order.
+    /// The metric milestones reached so far, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub marks: Vec<Mark>,
     /// The finished model.
@@ -308,16 +324,16 @@ pub struct JobStatus {
     /// The requests that replicas have reported, up to the last write of the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests: Option<u64>,
-    /// How far the processes of a transform have come in the current generation.
+    /// The progress of each batch transform process in the current generation.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub progress: Vec<Progress>,
     /// The first failure of the last generation that failed.
     pub first_cause: Option<Failure>,
     /// Milliseconds since the Unix epoch.
     pub submitted_ms: u64,
-    /// When it first ran.
+    /// When the workload first ran.
     pub started_ms: Option<u64>,
-    /// When the current generation started to run; absent: it does not run.
+    /// When the current generation started running. `None` if it is not running.
     pub running_since_ms: Option<u64>,
     /// Running time of earlier generations.
     pub elapsed_ms: u64,
@@ -328,41 +344,42 @@ pub struct JobStatus {
     /// When a user last resumed a command that has time limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resumed: Option<Resumed>,
-    /// The time limit because of which it stops or has stopped.
+    /// The time limit that stopped, or is stopping, the workload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exceeded: Option<Limit>,
-    /// When it ended.
+    /// When the workload ended.
     pub ended_ms: Option<u64>,
-    /// Whether the outputs of a command were written after its end; absent: not yet, or it has none.
+    /// The outcome of publishing a command's outputs after it ended. `None` if that is still to
+    /// come, or there are no outputs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub published: Option<Published>,
-    /// What it has run with.
+    /// The code and environment that the workload ran with.
     #[serde(skip_serializing_if = "Provenance::is_empty")]
     pub provenance: Provenance,
-    /// Its experiment, and what its programs have logged.
+    /// The workload's experiment, and the data that its programs have logged.
     #[serde(skip_serializing_if = "Tracking::is_empty")]
     pub tracking: Tracking,
 }
 
 impl JobStatus {
-    /// The replicas that the current leader knows to accept requests.
+    /// Returns the replicas that the current leader knows to accept requests.
     pub fn ready_replicas(&self) -> impl Iterator<Item = Rank> {
         self.replicas.keys().copied().filter(|rank| !self.unconfirmed.contains(rank))
     }
 
-    /// The mark at the `count`-th value, if the workload has reached it.
+    /// Returns the milestone at the `count`-th value, if the workload has reached it.
     pub fn mark(&self, count: u64) -> Option<&Mark> {
         self.marks.iter().find(|mark| mark.count == count)
     }
 
-    /// Adds the time of its present gang to `cost`.
+    /// Adds the time of the current gang to `cost`.
     pub fn charge_gang(&self, cost: &mut Cost, milliseconds: u64) {
         for place in &self.gang {
             cost.charge(&self.rates.get(&place.worker).copied().unwrap_or_default(), milliseconds);
         }
     }
 
-    /// The rules that have found their problem.
+    /// Returns the verdicts of the rules that found a problem.
     pub fn findings(&self) -> impl Iterator<Item = &Verdict> {
         self.rules.iter().filter(|verdict| verdict.state == RuleState::Found)
     }
@@ -379,6 +396,7 @@ impl JobStatus {
             };
             self.rules = rules.keys().map(first).collect();
         }
+
         for verdict in self.rules.iter_mut().filter(|_| self.phase.is_terminal()) {
             verdict.state = match verdict.state {
                 RuleState::Waiting => RuleState::Unjudged,
@@ -395,10 +413,10 @@ impl JobStatus {
 pub struct DrainRecord {
     /// The incarnation of the worker. The request no longer holds after a restart of the worker.
     pub incarnation: u64,
-    /// True: drain; false: undrain.
+    /// True to drain the worker, false to undrain it.
     pub drains: bool,
-    /// Until when its tasks may run, in milliseconds since the Unix epoch; absent: the worker's own
-    /// limit.
+    /// The deadline for the worker's tasks, in milliseconds since the Unix epoch. With `None`, the
+    /// worker's own limit applies.
     pub until_ms: Option<u64>,
 }
 
@@ -413,7 +431,7 @@ pub struct Goodput {
     pub steps_redone: u64,
     /// Reading samples, forward pass, backward pass and optimiser, without repeated steps.
     pub useful_ms: u64,
-    /// Communication between the ranks during which nothing was computed.
+    /// Communication between ranks that did not overlap with computation.
     pub communication_ms: u64,
     /// Time for which training waited for checkpoints.
     pub checkpoint_ms: u64,
@@ -431,7 +449,7 @@ pub struct Goodput {
 }
 
 impl Goodput {
-    /// The parts with their names, without the time in the queue.
+    /// Returns each time category with its name, excluding the time in the queue.
     pub fn parts(&self) -> [(&'static str, u64); 7] {
         [
             ("steps", self.useful_ms),
@@ -444,13 +462,13 @@ impl Goodput {
         ]
     }
 
-    /// The sum of all parts.
+    /// Returns the sum of the breakdown.
     pub fn total_ms(&self) -> u64 {
         self.parts().into_iter().map(|(_, ms)| ms).fold(0, u64::saturating_add)
     }
 
-    /// The part of the total that was used for steps, including communication, without repeated steps.
-    /// None if the total is 0.
+    /// Returns the fraction of the total spent on steps and their communication, excluding repeated
+    /// steps. Returns `None` if the total is 0.
     pub fn fraction(&self) -> Option<f64> {
         let total = self.total_ms();
         let good = self.useful_ms.saturating_add(self.communication_ms);
@@ -467,31 +485,32 @@ pub struct Moment {
     pub generation: Generation,
     /// The phase from then on.
     pub phase: Phase,
-    /// Why.
+    /// The reason for the change.
     pub text: String,
 }
 
 /// A committed checkpoint.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CheckpointRecord {
-    /// The job it belongs to.
+    /// The job that the checkpoint belongs to.
     pub job: Name,
-    /// Its location and content.
+    /// The checkpoint's location and contents.
     pub fact: CheckpointFact,
     /// When the leader recorded it.
     pub committed_ms: u64,
-    /// Why it could not be restored; the job continued from an earlier one. Absent: no damage known.
+    /// Why the checkpoint could not be restored, so that the job continued from an earlier one.
+    /// `None` if no damage is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damaged: Option<String>,
 }
 
 impl CheckpointRecord {
-    /// The record's id.
+    /// Returns the record id of a job's checkpoint at `step`.
     pub fn id(job: &Name, step: Step) -> String {
         format!("{job}/{:012}", step.0)
     }
 
-    /// The step in the id of a record.
+    /// Returns the step in a checkpoint record's id.
     pub fn step_of(id: &str) -> Option<Step> {
         id.rsplit_once('/')?.1.parse().ok().map(Step)
     }
@@ -502,20 +521,20 @@ impl CheckpointRecord {
 pub struct ModelRecord {
     /// The name of the model and of the job that trained it.
     pub name: Name,
-    /// Its version: 1 for the first model of that name.
+    /// The version, which is 1 for the first model with this name.
     pub version: u32,
     /// The id of the job that trained it.
     pub job: Name,
-    /// Its algorithm; empty: it consists of the files that a command left.
+    /// The model's algorithm. Empty if the model consists of files saved by a command.
     pub algorithm: String,
-    /// Its location and metrics.
+    /// The model's location and metrics.
     pub fact: ModelFact,
     /// When the leader recorded it.
     pub created_ms: u64,
 }
 
 impl ModelRecord {
-    /// Its name and version.
+    /// Returns the model's name and version.
     pub fn id(&self) -> ModelId {
         ModelId { name: self.name.clone(), version: Some(self.version) }
     }
@@ -525,47 +544,58 @@ impl ModelRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicasSpec {
-    /// The name of the workload. The first variant has that of its endpoint.
+    /// The workload's name. The first variant uses its endpoint's name.
     pub name: Name,
-    /// The model; without a version: the newest one at the time of the request.
+    /// The model. Without a version, this means the newest at the time of the request.
     pub model: ModelId,
-    /// Address on which a replica listens; port 0: any free port.
+    /// The address on which a replica listens. Port 0 picks any free port.
     pub listen: SocketAddr,
-    /// Number of replicas; absent: the present number, or 1 for a new endpoint.
+    /// Number of replicas. Defaults to the current number, or 1 for a new endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u32>,
     /// The name of the variant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
-    /// The machine that each replica would like; absent: that of the model's program.
+    /// The preferred instance type of each replica. Defaults to that of the model's program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
     /// The time within which the model's program must be ready, unless the program names one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ping_seconds: Option<u64>,
-    /// The GPUs that each replica needs; absent: as the instance type or the model's program says.
+    /// The GPUs that each replica needs. By default, the instance type or the model's program
+    /// decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus: Option<u32>,
-    /// How they serve.
+    /// The serving options.
     #[serde(default, skip_serializing_if = "Serving::is_plain")]
     pub serving: Serving,
 }
 
 impl ReplicasSpec {
-    /// Replicas that ask for nothing else.
+    /// Creates a spec with defaults for all optional settings.
     pub fn new(name: Name, model: ModelId, listen: SocketAddr) -> Self {
-        let (replicas, variant, instance, ping_seconds, gpus, serving) = Default::default();
-        Self { name, model, listen, replicas, variant, instance, ping_seconds, gpus, serving }
+        Self {
+            name,
+            model,
+            listen,
+            replicas: None,
+            variant: None,
+            instance: None,
+            ping_seconds: None,
+            gpus: None,
+            serving: Serving::default(),
+        }
     }
 
-    /// Notes in the place of a new replica what it is started for.
+    /// Records this spec's model, instance type and serving options in a new replica's placement.
     pub fn mark(&self, place: &mut Placement) {
         place.model = Some(self.model.clone());
         place.instance = self.instance.as_ref().map(|instance| instance.name.clone());
         place.serving = (!self.serving.is_plain()).then(|| Box::new(self.serving.clone()));
     }
 
-    /// Whether a replica has this model, instance type, settings and number of GPUs. The others are replaced.
+    /// Returns whether a replica has this spec's model, instance type, serving options and GPU
+    /// count. Replicas that do not are replaced.
     pub fn is_for(&self, place: &Placement) -> bool {
         place.model.as_ref() == Some(&self.model)
             && place.instance.as_ref() == self.instance.as_ref().map(|instance| &instance.name)
@@ -573,7 +603,7 @@ impl ReplicasSpec {
             && self.gpus.is_none_or(|gpus| place.gpus.len() == gpus as usize)
     }
 
-    /// Number of replicas.
+    /// Returns the number of replicas.
     pub fn replicas(&self) -> u32 {
         self.replicas.unwrap_or(1)
     }
@@ -583,26 +613,27 @@ impl ReplicasSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WorkerState {
-    /// It takes tasks.
+    /// The worker accepts tasks.
     #[default]
     Attached,
-    /// It is not connected.
+    /// The worker is not connected.
     Away,
-    /// It ends as soon as its tasks have ended.
+    /// The worker exits as soon as its tasks have ended.
     Leaving,
-    /// A user drains it: its tasks are ending.
+    /// A user is draining the worker, and its tasks are ending.
     Draining,
-    /// Drained: it has no tasks and gets none until it is undrained.
+    /// The worker has no tasks, and gets none until it is undrained.
     Drained,
-    /// Its host may be taken back soon: its tasks continue, and it gets no new ones.
+    /// The host may be reclaimed soon. Running tasks continue, but no new ones start.
     Avoided,
-    /// Its host is being checked: its tasks continue, and it gets no new ones.
+    /// The host is being checked. Running tasks continue, but no new ones start.
     Checking,
     /// The worker's host failed its check, or is cordoned because setups keep failing there. It is tried again later.
     Unhealthy,
-    /// It has stopped answering without notice. Only the list of all workers has this state.
+    /// The worker stopped responding without notice. Appears only in the list of all workers.
     Lost,
-    /// It has ended after saying so, or after a drain. Only the list of all workers has this state.
+    /// The worker exited after announcing it, or after a drain. Appears only in the list of all
+    /// workers.
     Left,
 }
 
@@ -611,36 +642,37 @@ api_job::displayed_as_written!(WorkerState);
 /// The state of a worker. The leader's roster stores it, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WorkerView {
-    /// Its name.
+    /// The worker's name.
     pub name: Name,
-    /// The name of its host.
+    /// The host's name.
     pub host: String,
-    /// Number of tasks that it can run at the same time.
+    /// Number of tasks that the worker can run at the same time.
     pub slots: u32,
     /// Number of slots in use.
     pub used: u32,
-    /// Its processors, memory and GPUs.
+    /// The host's CPUs, memory and GPUs.
     #[serde(default)]
     pub resources: HostResources,
-    /// Whether it is connected.
+    /// Whether the worker is connected.
     pub attached: bool,
-    /// Whether it takes tasks.
+    /// Whether the worker accepts tasks.
     #[serde(default)]
     pub state: WorkerState,
-    /// Why it is leaving, draining, avoided, checked, unhealthy or on probation; else empty.
+    /// Why the worker is leaving, draining, avoided, being checked, unhealthy or on probation.
+    /// Otherwise empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Milliseconds until it counts as lost, if it sends nothing.
+    /// Milliseconds until the worker counts as lost if it sends nothing.
     pub lease_ms: u64,
-    /// When it last sent something. Only the list of all workers has it.
+    /// When the worker last sent a message. Set only in the list of all workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_seen_ms: Option<u64>,
     /// Market and prices of its host.
     #[serde(default)]
     pub price: HostPrice,
-    /// Its tasks.
+    /// The worker's tasks.
     pub tasks: Vec<String>,
-    /// Whether it has its own certificate and key, instead of the cluster's token.
+    /// Whether the worker has its own certificate and key, instead of the cluster token.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_identity: bool,
 }

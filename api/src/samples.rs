@@ -1,4 +1,4 @@
-//! Counts the samples that a job was trained with, to prove that none was left out or used twice.
+//! Counts the samples that a job was trained on, to prove that none was skipped or used twice.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ pub struct SampleTally {
     pub epochs_verified: u64,
     /// The current pass, from 0.
     pub epoch: u64,
-    /// Number of its samples so far.
+    /// Number of samples so far in the current pass.
     pub count: u64,
     /// The sum of the hashes of these samples.
     pub digest: u64,

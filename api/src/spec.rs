@@ -24,7 +24,7 @@ use crate::spec::command::{CommandSpec, KIND_COMMAND};
 use crate::spec::limit::Limit;
 use crate::units::Span;
 
-/// The specification of a workload. The kind is not written, because no two kinds have the same keys.
+/// The spec of a workload. It is serialized without a tag, because no two kinds have the same keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a job, an endpoint or a command that this version knows")]
 pub enum Spec {
@@ -40,7 +40,7 @@ impl Spec {
     /// All kinds of workloads.
     pub const KINDS: [&str; 3] = [KIND_JOB, KIND_REPLICAS, KIND_COMMAND];
 
-    /// The kind of the workload.
+    /// Returns the workload's record kind.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Job(_) => KIND_JOB,
@@ -49,7 +49,7 @@ impl Spec {
         }
     }
 
-    /// What its client knows about its source.
+    /// Returns the provenance recorded by the submitting client.
     pub fn origin(&self) -> Option<&Origin> {
         match self {
             Self::Job(spec) => Some(&spec.origin),
@@ -58,7 +58,8 @@ impl Spec {
         }
     }
 
-    /// Removes the name of its experiment. Records have the id, and neither workers nor checkpoints depend on it.
+    /// Removes and returns the experiment name. Records store the experiment's id instead, and
+    /// neither workers nor checkpoints depend on it.
     pub fn take_experiment(&mut self) -> Option<String> {
         match self {
             Self::Job(spec) => spec.experiment.take(),
@@ -67,7 +68,7 @@ impl Spec {
         }
     }
 
-    /// The rules that watch it.
+    /// Returns the rules that monitor the workload.
     pub fn rules(&self) -> &Rules {
         static NONE: Rules = Rules::new();
         match self {
@@ -77,7 +78,7 @@ impl Spec {
         }
     }
 
-    /// The request of SageMaker's API that created it.
+    /// Returns the SageMaker API request that created the workload.
     pub fn request(&self) -> Option<&serde_json::Value> {
         match self {
             Self::Job(spec) => spec.requested.as_ref().map(|it| &it.request),
@@ -86,7 +87,7 @@ impl Spec {
         }
     }
 
-    /// What is published of its results.
+    /// Returns the outputs that the workload publishes.
     pub fn outputs(&self) -> &[Output] {
         match self {
             Self::Job(spec) => spec.outputs(),
@@ -95,7 +96,7 @@ impl Spec {
         }
     }
 
-    /// The limits at which the leader stops it.
+    /// Returns the time limits at which the leader stops the workload.
     pub fn limits(&self) -> &BTreeMap<Limit, Span> {
         static NONE: BTreeMap<Limit, Span> = BTreeMap::new();
         match self {
@@ -105,7 +106,7 @@ impl Spec {
         }
     }
 
-    /// Asks for the n-th values of a metric in its status.
+    /// Sets which metric values are recorded as milestones in the workload's status.
     pub fn set_marks(&mut self, marks: Marks) {
         match self {
             Self::Job(spec) => spec.marks = Some(marks),
@@ -114,7 +115,7 @@ impl Spec {
         }
     }
 
-    /// The name of the workload.
+    /// Returns the workload's name.
     pub fn name(&self) -> &Name {
         match self {
             Self::Job(spec) => &spec.name,

@@ -1,4 +1,4 @@
-//! The question what was spent, and its answer.
+//! Spending queries and reports.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,70 +7,73 @@ use crate::ids::Name;
 use crate::shown::amount;
 use crate::units::Span;
 
-/// What a client wants to know. Days are those of UTC.
+/// A request for a spending report. Days are in UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Request {
-    /// The first day or month; absent: the beginning of the month of `to`.
+    /// The first day or month. Defaults to the start of the month of `to`.
     pub from: Option<String>,
-    /// The last day or month; absent: today.
+    /// The last day or month. Defaults to today.
     pub to: Option<String>,
-    /// What the sums are for: `project`, `user`, `kind`, `day`, `month` or `tag:KEY`; empty: `project`.
+    /// The dimensions to group by: `project`, `user`, `kind`, `day`, `month` or `tag:KEY`. Defaults
+    /// to `project`.
     pub by: Vec<String>,
-    /// After this time without use, an endpoint or a notebook is pointed out; absent: 30 minutes.
+    /// The unused time after which an endpoint or notebook is reported as idle. Defaults to 30
+    /// minutes.
     pub idle: Option<Span>,
 }
 
-/// The answer. It includes what runs, up to the time of the question.
+/// A spending report, which includes running workloads up to the time of the request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// The first day.
     pub from: String,
     /// The last day.
     pub to: String,
-    /// What the `group` of each line consists of.
+    /// The dimensions that make up each line's `group`.
     pub by: Vec<String>,
-    /// The most expensive first; in the order of time if they begin with a day or month.
+    /// The groups, most expensive first, or in time order if the first dimension is a day or month.
     pub lines: Vec<Line>,
     /// The sum of all lines.
     pub total: Line,
     /// The projects that have a budget.
     pub budgets: Vec<BudgetLine>,
-    /// What holds slots and is not used.
+    /// The endpoints and notebooks that hold slots but are unused.
     pub idle: Vec<Idle>,
 }
 
-/// What one group has used.
+/// The usage and cost of one group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Line {
-    /// Its values. One is empty if the work had no such tag, or no user.
+    /// The group's value for each dimension. A value is empty if the work had no such tag, or no
+    /// user.
     pub group: Vec<String>,
-    /// Each process has one slot.
+    /// The total slot time, where each process takes one slot.
     pub slot_seconds: f64,
-    /// The part of them on spot hosts.
+    /// The slot time on spot hosts.
     pub spot_slot_seconds: f64,
-    /// The part of them on hosts without a price.
+    /// The slot time on hosts without a price.
     pub unpriced_slot_seconds: f64,
-    /// The time for which it had GPUs.
+    /// The total GPU time.
     pub gpu_seconds: f64,
-    /// The price of the slots that have one; absent: none has.
+    /// The cost of the priced slots. `None` if no slot had a price.
     pub paid: Option<f64>,
     /// How much more these would have cost on demand.
     pub saved: Option<f64>,
 }
 
 impl Line {
-    /// The names of [`Line::cells`].
+    /// The column names for [`SpendingLine::cells`].
     pub const HEADER: [&str; 5] = ["paid", "saved by spot", "slot-hours", "on spot", "GPU-hours"];
 
-    /// Its numbers for a table.
+    /// Formats the numbers as table cells.
     pub fn cells(&self) -> [String; 5] {
         let hours = |seconds: f64| format!("{:.3}", seconds / 3600.0);
         let (all, spot, gpus) = (self.slot_seconds, self.spot_slot_seconds, self.gpu_seconds);
         [money(self.paid), money(self.saved), hours(all), hours(spot), hours(gpus)]
     }
 
-    /// What a reader must know if some hosts had no price.
+    /// Returns a warning if some hosts had no price.
     pub fn caveat(&self) -> Option<String> {
         (self.unpriced_slot_seconds > 0.0).then(|| {
             format!(
@@ -81,29 +84,29 @@ impl Line {
     }
 }
 
-/// An amount that may be unknown, for a table.
+/// Formats an amount for a table, or `-` if it is unknown.
 pub fn money(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), amount)
 }
 
-/// A budget in its present period.
+/// A budget in its current period.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BudgetLine {
-    /// Its project.
+    /// The project's name.
     pub project: String,
     /// The budget.
     pub budget: Budget,
-    /// What is spent of it.
+    /// The amount spent so far.
     pub spent: f64,
-    /// What that means.
+    /// The resulting budget status.
     pub standing: Standing,
 }
 
 impl BudgetLine {
-    /// The names of [`BudgetLine::cells`].
+    /// The column names for [`BudgetLine::cells`].
     pub const HEADER: [&str; 4] = ["project", "budget", "spent", "state"];
 
-    /// For a table.
+    /// Formats the line as table cells.
     pub fn cells(&self) -> [String; 4] {
         let state = match (&self.standing.held, &self.standing.warning) {
             (Some(_), _) => "spent: new work waits",
@@ -120,28 +123,28 @@ impl BudgetLine {
 pub struct Idle {
     /// `endpoint` or `notebook`.
     pub kind: String,
-    /// Its name.
+    /// The name of the endpoint or notebook.
     pub name: Name,
-    /// Its project.
+    /// The owning project.
     pub project: String,
-    /// Who has created it.
+    /// The user who created the resource.
     pub user: String,
-    /// It has not been used for at least so long.
+    /// A lower bound on the time since the last use.
     pub idle_ms: u64,
-    /// The slots that it holds.
+    /// Number of slots held.
     pub slots: usize,
-    /// Its GPUs.
+    /// Number of GPUs held.
     pub gpus: usize,
-    /// What these cost; absent: no price is known.
+    /// The hourly cost. `None` if no price is known.
     pub price_per_hour: Option<f64>,
 }
 
 impl Idle {
-    /// The names of [`Idle::cells`].
+    /// The column names for [`IdleResource::cells`].
     pub const HEADER: [&str; 8] =
         ["name", "kind", "project", "user", "idle for", "slots", "GPUs", "per hour"];
 
-    /// For a table.
+    /// Formats the resource as table cells.
     pub fn cells(&self) -> [String; 8] {
         [
             self.name.to_string(),

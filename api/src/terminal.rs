@@ -1,28 +1,31 @@
-//! Separates a program's text from what a terminal would carry out instead of showing it.
+//! Separates the visible text in a program's output from terminal escape sequences and control
+//! characters.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-/// A part of a program's text.
+/// A segment of a program's output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Piece<'a> {
-    /// It has no control characters, except for line ends and tabs.
+    /// Visible text, with no control characters except newlines and tabs.
     Text(&'a str),
     /// The parameters of a sequence that sets colours and the like, such as `1;31`.
     Style(&'a str),
 }
 
-/// Control characters, and the marks that reverse the direction of text.
+/// Returns whether `c` is a control character or changes the text direction. Newlines and tabs do
+/// not count.
 fn is_hidden(c: char) -> bool {
     (c.is_control() && c != '\n' && c != '\t')
         || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// The text and its styles. All other escape sequences of ECMA-48 are left out.
+/// Splits output into text and styles, dropping all other ECMA-48 escape sequences.
 pub fn pieces(mut text: &str) -> impl Iterator<Item = Piece<'_>> {
     fn skip(text: &str, range: RangeInclusive<char>) -> &str {
         text.trim_start_matches(|c| range.contains(&c))
     }
+
     std::iter::from_fn(move || {
         loop {
             let first = text.chars().next()?;
@@ -31,19 +34,21 @@ pub fn pieces(mut text: &str) -> impl Iterator<Item = Piece<'_>> {
                 text = rest;
                 return Some(Piece::Text(shown));
             }
+
             let after = &text[first.len_utf8()..];
-            let body = |short: char, long: &[char]| match first {
-                '\x1b' => after.strip_prefix(long),
-                _ => (first == short).then_some(after),
+            let strip_introducer = |c1_control: char, after_escape: &[char]| match first {
+                '\x1b' => after.strip_prefix(after_escape),
+                _ => (first == c1_control).then_some(after),
             };
-            if let Some(body) = body('\u{9b}', &['[']) {
+            if let Some(body) = strip_introducer('\u{9b}', &['[']) {
+                // A control sequence: parameters, intermediate bytes and a final byte.
                 let rest = skip(body, '0'..='?');
                 let end = skip(rest, ' '..='/');
                 text = end.strip_prefix(|c| ('@'..='~').contains(&c)).unwrap_or(end);
                 if rest.starts_with('m') {
                     return Some(Piece::Style(&body[..body.len() - rest.len()]));
                 }
-            } else if let Some(body) = body('\u{9d}', &[']', 'P', 'X', '^', '_']) {
+            } else if let Some(body) = strip_introducer('\u{9d}', &[']', 'P', 'X', '^', '_']) {
                 // Titles and links, which end with BEL or ST.
                 text = body.trim_start_matches(|c| !matches!(c, '\x07' | '\x1b' | '\u{9c}' | '\n'));
             } else {
@@ -54,7 +59,7 @@ pub fn pieces(mut text: &str) -> impl Iterator<Item = Piece<'_>> {
     })
 }
 
-/// The text without escape sequences and control characters, except for line ends and tabs.
+/// Removes escape sequences and control characters, except newlines and tabs.
 pub fn plain(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
         return Cow::Borrowed(text);
@@ -83,6 +88,7 @@ mod tests {
     fn no_mixture_leaves_a_control_character() {
         let parts = ["\x1b", "[", "]", "\x07", "\u{9b}", "\u{9c}", "1", ";", "m", "\\", "ä", "\r"];
         let mut seed = 7_u64;
+
         for _ in 0..2_000 {
             let mut next = || {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -1,7 +1,9 @@
-//! What is known about a run besides its specification: what programs have logged, and what the hosts have found.
+//! Experiment tracking data about a run: what its programs have logged, and what its hosts have
+//! detected.
 //!
-//! A *run* is a job, a command, or a record of the kind `run`, which stands for a program outside the cluster. All three
-//! have this in `status.tracking`. The points of their metrics are in the store.
+//! A *run* is a job, a command, or a record of the kind `run`, which represents a program outside
+//! the cluster. All three keep this data in `status.tracking`. Their metric points are in the
+//! store.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -13,67 +15,69 @@ use crate::job::KIND_JOB;
 use crate::records::phase::Phase;
 use crate::spec::command::KIND_COMMAND;
 
-/// Kind of the runs of programs outside the cluster. No workload has the id of one.
+/// The record kind of runs outside the cluster. Their ids never collide with workload ids.
 pub const KIND_RUN: &str = "run";
-/// Kind of the groups of runs.
+/// The record kind of experiments, which group runs.
 pub const KIND_EXPERIMENT: &str = "experiment";
 /// Kind of the models that MLflow's clients log.
 pub const KIND_LOGGED_MODEL: &str = "logged-model";
 /// The kinds whose records are runs.
 pub const RUN_KINDS: [&str; 3] = [KIND_JOB, KIND_COMMAND, KIND_RUN];
-/// The id of the experiment of runs that name none, as in MLflow.
+/// The id of the experiment for runs that specify none, as in MLflow.
 pub const DEFAULT_EXPERIMENT: &str = "0";
 /// Used in requests for a run of any kind; no record has it.
 pub const KIND_ANY_RUN: &str = "any-run";
-/// The tag with which MLflow names a run. No record has it: it sets [`Tracking::title`].
+/// The tag with which MLflow names a run. It sets [`RunTracking::title`] instead of being stored as
+/// a tag.
 pub const TITLE_TAG: &str = "mlflow.runName";
-/// Most logged metrics of one run. With the next limit, their last values always fit into its record.
+/// Maximum number of logged metrics per run. Together with the next limit, this ensures that their
+/// last values fit in the record.
 pub const METRICS_MAX: usize = 5_000;
-/// Largest size of their names together.
+/// Maximum total size of a run's metric names.
 pub const METRIC_NAMES_BYTES_MAX: usize = 256 << 10;
 
-/// What has been logged for a run.
+/// The data logged for a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tracking {
-    /// The id of its experiment; absent: [`DEFAULT_EXPERIMENT`].
+    /// The experiment's id. `None` means [`DEFAULT_EXPERIMENT`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub experiment: Option<String>,
-    /// The name that a program has given it. It can be any text.
+    /// The display name that a program gave the run, which can be any string.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// Parameters besides those in its specification.
+    /// Logged parameters, in addition to those in the run's spec.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
-    /// Of each logged metric, the point with the largest step, time and value.
+    /// The latest point of each logged metric, ordered by step, time and value.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, Measured>,
-    /// Its data.
+    /// The datasets that the run used.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub datasets: Vec<Dataset>,
-    /// The logged models that it has read or made.
+    /// The logged models that the run read or produced.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLink>,
-    /// Whether a user has deleted it with MLflow. Lists hide it until it is restored.
+    /// Whether a user has deleted the run through MLflow. Lists hide it until it is restored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_discarded: bool,
-    /// What one front must remember and no other one reads, by a name that begins with that of the front.
+    /// Data private to one frontend, under keys that start with that frontend's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Value>,
 }
 
 impl Tracking {
-    /// Whether nothing was logged.
+    /// Returns whether nothing was logged.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// A value of a metric. JSON has it as `[step, time, value]`.
+/// One value of a metric, serialized as `[step, time, value]`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "(i64, i64, Number)", into = "(i64, i64, Number)")]
 pub struct Measured {
-    /// Its step. MLflow allows negative ones.
+    /// The step. MLflow allows negative ones.
     pub step: i64,
     /// Milliseconds since the Unix epoch, by the clock of the program.
     pub time_ms: i64,
@@ -82,13 +86,13 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// By step, time and value. The largest point of a metric is its last value.
+    /// Compares by step, then time, then value. A metric's greatest point counts as its last value.
     pub fn order(&self, other: &Self) -> Ordering {
         let by_value = || self.value.0.total_cmp(&other.value.0);
         (self.step, self.time_ms).cmp(&(other.step, other.time_ms)).then_with(by_value)
     }
 
-    /// Whether it replaces the other one as the last value.
+    /// Returns whether this point supersedes `other` as the last value.
     pub fn is_after(&self, other: &Self) -> bool {
         self.order(other).is_gt()
     }
@@ -106,7 +110,8 @@ impl From<Measured> for (i64, i64, Number) {
     }
 }
 
-/// A number that can be NaN or infinite. JSON then has it as `"NaN"`, `"Infinity"` or `"-Infinity"`. NaN equals itself.
+/// A number that may be NaN or infinite, which JSON encodes as `"NaN"`, `"Infinity"` or
+/// `"-Infinity"`. NaN equals itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Number(pub f64);
 
@@ -139,9 +144,9 @@ impl<'de> Deserialize<'de> for Number {
 /// A point that a program logs for a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoggedPoint {
-    /// The name of its metric.
+    /// The metric's name.
     pub metric: String,
-    /// Its step, time and value.
+    /// The step, time and value.
     pub measured: Measured,
 }
 
@@ -149,7 +154,7 @@ pub struct LoggedPoint {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Dataset {
-    /// The name of the channel, or that which a program has chosen.
+    /// The channel's name, or a name chosen by the program.
     pub name: String,
     /// Changes with the content.
     pub digest: String,
@@ -157,13 +162,13 @@ pub struct Dataset {
     pub source_type: String,
     /// Where the data are.
     pub source: String,
-    /// Their columns and types, in the form of the program.
+    /// The columns and types, in the program's own format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema: Option<String>,
-    /// Figures such as their size, in the form of the program.
+    /// Statistics such as the size, in the program's own format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// How they were used, such as `mlflow.data.context = train`.
+    /// How the dataset was used, such as `mlflow.data.context = train`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
 }
@@ -171,69 +176,70 @@ pub struct Dataset {
 /// A logged model that a run has read or made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelLink {
-    /// Its id.
+    /// The logged model's id.
     pub model: String,
-    /// The step at which the run made it; absent: the run has read it.
+    /// The step at which the run produced the model. `None` if the run only read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<i64>,
 }
 
-/// Changes of a run, which are made together or not at all.
+/// Changes to a run, applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Log {
     /// The id of the run.
     pub run: String,
-    /// Creates a record of the kind `run` with this id: 32 random hexadecimal digits.
+    /// Whether to create a record of the kind `run` with this id, which is 32 random hexadecimal
+    /// digits.
     pub creates: bool,
     /// A second name of the new run. It is refused if another run has it.
     pub alias: Option<String>,
-    /// Moves it to the experiment with this id.
+    /// The id of an experiment to move the run to.
     pub experiment: Option<String>,
-    /// Its new name.
+    /// The run's new display name.
     pub title: Option<String>,
-    /// Its new state. The cluster alone decides that of a workload, and its times.
+    /// The run's new phase. For a workload, only the cluster sets the phase and the times.
     pub phase: Option<Phase>,
-    /// When it began.
+    /// When the run started.
     pub started_ms: Option<u64>,
-    /// When it ended.
+    /// When the run ended.
     pub ended_ms: Option<u64>,
-    /// New parameters. Another value for one that was logged before is refused.
+    /// New parameters. A different value for an already logged parameter is refused.
     pub parameters: BTreeMap<String, String>,
-    /// Replaces logged parameters instead, as SageMaker does.
+    /// Whether to overwrite logged parameters instead, as SageMaker does.
     pub replaces_parameters: bool,
     /// Logged parameters that are removed first.
     pub removed_parameters: Vec<String>,
     /// Tags that are set, or removed if they have no value.
     pub tags: BTreeMap<String, Option<String>>,
-    /// More data.
+    /// Datasets to add.
     pub datasets: Vec<Dataset>,
-    /// More models.
+    /// Model links to add.
     pub models: Vec<ModelLink>,
-    /// Hides or restores it.
+    /// Hides or restores the run.
     pub is_discarded: Option<bool>,
     /// Details that are set, or removed if they are `null`.
     pub details: BTreeMap<String, Value>,
-    /// The request is refused unless these details have these values; `null`: absent.
+    /// The request is refused unless these details have these values, where `null` means unset.
     pub expects: BTreeMap<String, Value>,
 }
 
-/// Changes of an experiment, which are made together or not at all.
+/// Changes to an experiment, applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ExperimentEdit {
-    /// Its id; absent: a new one is created.
+    /// The experiment's id. With `None`, a new experiment is created.
     pub id: Option<String>,
-    /// Its new name. It is refused if another experiment has it.
+    /// The new name, which is refused if another experiment has it.
     pub title: Option<String>,
     /// Where MLflow's clients store the artifacts of its runs.
     pub artifact_location: Option<String>,
     /// Tags that are set, or removed if they have no value.
     pub tags: BTreeMap<String, Option<String>>,
-    /// Hides or restores it, with its runs.
+    /// Hides or restores the experiment and its runs.
     pub is_discarded: Option<bool>,
-    /// As in [`Log`].
+    /// As in [`RunEdit`].
     pub details: BTreeMap<String, Value>,
-    /// As in [`Log`].
+    /// As in [`RunEdit`].
     pub expects: BTreeMap<String, Value>,
 }

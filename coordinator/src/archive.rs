@@ -1,5 +1,6 @@
-//! The archive: records that have ended, as segments in the store. The leader writes them, and every coordinator loads
-//! them into its index. `coordinator_core::archive` describes the steps.
+//! The archive holds ended records as segments in the object store. The leader writes the segments,
+//! and every coordinator loads them into its index. `coordinator_core::archive` describes the
+//! steps.
 
 mod archiver;
 mod fill;
@@ -7,6 +8,7 @@ mod loader;
 mod segments;
 
 pub(crate) use archiver::Archiver;
+pub use fill::FillArchiveError;
 pub(crate) use fill::fill_archive;
 pub(crate) use loader::Loader;
 pub(crate) use segments::Segments;

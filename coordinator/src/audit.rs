@@ -1,10 +1,13 @@
 //! The audit log.
 //!
-//! An event is first a record in Raft (`pending.rs`). That of a command is written in the command's own transaction, so there
-//! is no change without it. Every coordinator sends its other events to the leader (`recorder.rs`). From time to time the
-//! leader writes the pending events to the store, as the next lines of a chain of hashes (`chain.rs`). Then it commits the
-//! new *head*, which has the hash of the last line, and deletes their records (`log.rs`). Readers follow the chain backwards
-//! from the head, so they notice every entry that was changed or removed, also the last one.
+//! An event starts as a record in Raft (`pending.rs`). A command's event is written in the
+//! command's own transaction, so no change goes unlogged. Every coordinator sends its other events
+//! to the leader (`recorder.rs`).
+//!
+//! The leader periodically writes the pending events to the store, as the next lines of a hash
+//! chain (`chain.rs`). It then commits the new *head*, which holds the last line's hash, and
+//! deletes the pending records (`log.rs`). Readers follow the chain backwards from the head, so
+//! they detect any changed or removed entry, including the last one.
 
 mod chain;
 mod log;

@@ -1,5 +1,6 @@
-//! Applies the projects' rules for old runs and models, beside the leader. It sends the same commands as a user would, so the
-//! leader checks each one, and the audit log has it.
+//! Applies the projects' cleanup rules for old runs and models, alongside the leader. The task
+//! sends the same commands as a user would, so the leader checks each one and the audit log records
+//! it.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -21,13 +22,14 @@ use crate::raft_node::RaftHandle;
 
 /// How soon a changed rule is noticed.
 const POLL: Duration = Duration::from_secs(2);
-/// How often the rules are applied, unless one has a shorter time. Each round reads all records.
+/// How often the rules are applied, unless a rule has a shorter period. Each round reads all
+/// records.
 const ROUND: Duration = Duration::from_secs(3600);
 
 /// After this time, all records are read again: a new one that refers to a candidate may have been archived.
 const TRUSTED_FOR: Duration = Duration::from_secs(60);
 
-/// What these rules would do now, and the version of the records that say so.
+/// Returns the version of the records, and the items that `rules` would clean up at that version.
 pub(crate) async fn candidates(
     raft: &RaftHandle,
     rules: BTreeMap<String, Rules>,
@@ -39,7 +41,7 @@ pub(crate) async fn candidates(
     .await
 }
 
-/// Runs until it is dropped.
+/// Applies the rules periodically, until the future is dropped.
 pub(crate) async fn run(raft: RaftHandle, leadership: Leadership, store: StoreSection) {
     let (mut applied, mut last) = (BTreeMap::new(), Instant::now());
     'rounds: loop {
@@ -49,14 +51,16 @@ pub(crate) async fn run(raft: RaftHandle, leadership: Leadership, store: StoreSe
         if rules == applied && last.elapsed() < shortest.0.min(ROUND) {
             continue;
         }
+
         let (version, all) = candidates(&raft, rules.clone()).await.unwrap_or_else(|error| {
             warn!(%error, "cannot apply the rules for old runs and models");
             (0, Vec::new())
         });
         let read = Instant::now();
+
         for one in all.iter().filter(|one| one.is_free) {
             let (records, item) = (raft.records(), &one.item);
-            // An administrator who takes a rule back must not wait for the round.
+            // When an administrator withdraws a rule, that must take effect before the round ends.
             if cleanup::rules(&records) != rules || read.elapsed() > TRUSTED_FOR {
                 continue 'rounds;
             }
@@ -69,6 +73,7 @@ pub(crate) async fn run(raft: RaftHandle, leadership: Leadership, store: StoreSe
                 }
             }
         }
+
         (applied, last) = (rules, Instant::now());
     }
 }
@@ -82,6 +87,7 @@ async fn apply(
         Some(folder) => (item.id.clone(), vec![folder.clone()]),
         None => (format!("@{}", item.id), keys::owned(&item.id.parse()?).to_vec()),
     };
+
     let kind = item.kind.clone();
     let (done, command) = match &item.storage_class {
         None => ("deleted", Command::Delete { kind, name, when_unused: false }),
@@ -96,6 +102,7 @@ async fn apply(
             ("moved", Command::Tag { kind, name, set, remove: Vec::new() })
         }
     };
+
     let caller = Caller::token("cleanup").at(Front::Cluster, None);
     let request_id = format!("cleanup-{}", random_hex::<16>()?);
     let answer = leadership.request(caller, command, request_id).await;

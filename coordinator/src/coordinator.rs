@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::FillArchiveError;
 use crate::archive::{Archiver, Loader, Segments, fill_archive};
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::coordinator_error::CoordinatorError;
@@ -46,30 +47,32 @@ use crate::task_handlers::TaskHandlers;
 
 /// Number of heartbeats that a worker sends during `worker_lease`.
 const HEARTBEATS_PER_LEASE: u32 = 3;
-/// Time that open connections have to end when the coordinator stops.
+/// How long open connections get to close when the coordinator stops.
 const DRAIN_WAIT: Duration = Duration::from_secs(2);
-/// Time that deletions of old checkpoints have to finish when the coordinator stops.
+/// How long deletions of old checkpoints get to finish when the coordinator stops.
 const GC_WAIT: Duration = Duration::from_secs(10);
 
-/// What a coordinator needs to start.
+/// The inputs needed to start a coordinator.
 pub struct CoordinatorOptions {
     /// The configuration.
     pub config: ClusterConfig,
-    /// At first only the cluster token. The coordinator keeps them current, also for its fronts and handlers.
+    /// The signing keys, initially just the cluster token. The coordinator keeps them current, and
+    /// shares them with its frontends and handlers.
     pub keys: SigningKeys,
     /// Checks a job against the schema of its algorithm, which this crate does not know.
     pub validate: Validate,
-    /// A listener that is already bound; absent: listen on the address in the configuration.
+    /// An already bound listener. With `None`, the coordinator listens on the configured address.
     pub listener: Option<TcpListener>,
-    /// Whether it may delete what no record needs, and start what records ask for. False: it is only there to be read.
+    /// Whether the coordinator may delete unreferenced files and start the work that records
+    /// request. `false` makes it read-only.
     pub is_active: bool,
-    /// What answers at the HTTP port besides the endpoints.
+    /// The services on the HTTP port other than the model endpoints.
     pub fronts: gateway::Fronts,
-    /// The slow work that records can ask for.
+    /// The handlers for slow tasks that records can request.
     pub handlers: TaskHandlers,
 }
 
-/// Writes and deletes a small file.
+/// Checks for free disk space by writing and deleting a small file.
 fn has_room(folder: &Path) -> Result<(), CoordinatorError> {
     let path = folder.join("raft").join("room");
     let written = std::fs::File::create(&path).and_then(|mut file| {
@@ -83,9 +86,9 @@ fn has_room(folder: &Path) -> Result<(), CoordinatorError> {
     })
 }
 
-/// Room that a coordinator needs to continue.
+/// The free disk space that a coordinator needs to continue.
 const ROOM_BYTES: usize = 1 << 20;
-/// Pause before a coordinator whose disk was full tries again.
+/// How often a coordinator with a full disk checks for free space.
 const ROOM_POLL: Duration = Duration::from_secs(1);
 
 /// One coordinator of a cluster.
@@ -93,8 +96,8 @@ const ROOM_POLL: Duration = Duration::from_secs(1);
 pub struct Coordinator;
 
 impl Coordinator {
-    /// Runs a coordinator until `shutdown`. While its disk is full it cannot take part: it steps down, tells
-    /// callers why, and continues when there is room.
+    /// Runs a coordinator until `shutdown`. While its disk is full it cannot take part: it steps
+    /// down, tells callers why, and resumes when space is available.
     ///
     /// # Errors
     /// If it cannot start, or if Raft or the server end with an error.
@@ -105,10 +108,13 @@ impl Coordinator {
         let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
-        // Before any port is open. Coordinators that were given theirs start together, and would wait for each other.
+
+        // Check before any port is open. Coordinators with a pre-bound listener skip this, because
+        // they start together and would wait for each other.
         if listener.is_none() && is_token_retired(&config, &keys.token()).await {
             return Err(CoordinatorError::RetiredToken);
         }
+
         // Both ports stay open while the disk is full.
         let (listener, address) = bind(&config, listener)?;
         let listener = || {
@@ -130,6 +136,7 @@ impl Coordinator {
             };
             Self::start_with(options, http)
         };
+
         let (dir, node) = (&config.cluster.dir, config.coordinator.node);
         let mut handle = start(&mut None)?;
         loop {
@@ -138,6 +145,7 @@ impl Coordinator {
                 ended = handle.ended() => ended,
             };
             let Err(mut full) = ended else { return Ok(()) };
+
             let mut http = handle.http.take();
             let text = format!(
                 "the disk of coordinator {node} is full: free some space in `{}`, and it continues",
@@ -152,18 +160,21 @@ impl Coordinator {
                     error!(error = %full, "{text}");
                     refusing = Some(refuse_all(&config, listener()?, no_majority(text.clone()))?);
                 }
+
                 tokio::select! {
                     () = shutdown.cancelled() => return Ok(()),
                     () = tokio::time::sleep(ROOM_POLL) => {}
                 }
-                // The log can often be opened although there is no room for the next entry.
+                // The Raft log can often be opened even though there is no space for the next
+                // entry.
                 if let Err(error) = has_room(dir) {
                     full = error;
                     continue;
                 }
+
                 if let Some(refusing) = refusing.take() {
                     refusing.abort();
-                    // It was aborted, so this is an error.
+                    // An aborted task returns an error, which is expected.
                     let _ = refusing.await;
                 }
                 match start(&mut http) {
@@ -174,8 +185,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts a coordinator in the background. It listens when this returns. It must be called inside a
-    /// tokio runtime.
+    /// Starts a coordinator in the background. The coordinator is listening when this returns. Must
+    /// be called inside a tokio runtime.
     ///
     /// # Errors
     /// If the configuration, the address, the store or the Raft folder cannot be used.
@@ -183,27 +194,28 @@ impl Coordinator {
         Self::start_with(options, &mut None)
     }
 
-    /// Gives a stopped cluster of one coordinator a long history, for benchmarks. `lines` are like those of a segment.
-    /// Returns their number.
+    /// Gives a stopped single-coordinator cluster a long history, for benchmarks. `lines` use the
+    /// archive segment format. Returns the number of records.
     ///
     /// # Errors
     /// If a line is wrong, the store or Raft fail, or the cluster has archived records already.
     pub async fn fill_archive(
         config: &ClusterConfig,
         lines: impl std::io::Read,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, FillArchiveError> {
         if config.coordinator.members.len() > 1 {
-            return Err("only a cluster with one coordinator can be filled".into());
+            return Err(FillArchiveError::SeveralCoordinators);
         }
-        let store = Store::open(&config.store, &config.store_uri()).map_err(|e| e.to_string())?;
-        let (raft, _) = start_raft(config, &SigningKeys::of_token(Secret::new("unused")))
-            .map_err(|e| e.to_string())?;
+
+        let store = Store::open(&config.store, &config.store_uri())?;
+        let (raft, _) = start_raft(config, &SigningKeys::of_token(Secret::new("unused")))?;
         let filled = fill_archive(&raft, store, lines).await;
         raft.stop().await;
         filled
     }
 
-    /// Creates the Raft folder of a coordinator from the records in a backup. `term` is that in which it was made.
+    /// Creates a coordinator's Raft folder from the records in a backup. `term` is the Raft term in
+    /// which the backup was made.
     ///
     /// # Errors
     /// If the folder exists already, or cannot be written.
@@ -220,7 +232,8 @@ impl Coordinator {
         })
     }
 
-    /// Takes over the HTTP port of a coordinator that has ended, if it starts.
+    /// Starts a coordinator. If `http` holds the HTTP port of a coordinator that has ended, the new
+    /// one takes it over.
     fn start_with(
         options: CoordinatorOptions,
         http: &mut Option<HttpFront>,
@@ -232,6 +245,7 @@ impl Coordinator {
         if token.reveal().is_empty() || api::protocol::connect::token_metadata(&token).is_none() {
             return Err(CoordinatorError::Token);
         }
+
         // An error means that the process has already chosen a provider, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (listener, address) = bind(&config, listener)?;
@@ -241,15 +255,18 @@ impl Coordinator {
         let store = Store::open(&config.store, &uri).map_err(unusable)?;
         let queues = Queues::new(&config).map_err(unusable)?;
         let features = crate::features::options(&config, store.clone())?;
+
         let (raft, raft_service) = start_raft(&config, &keys)?;
         let folder = config.cluster.dir.join("raft").join(config.coordinator.node.to_string());
         let index = Index::open(&folder, &config.cluster.id)
             .map_err(|error| CoordinatorError::Serve(error.to_string()))?;
+
         let shutdown = CancellationToken::new();
         if is_active {
             let saving = crate::token_file::follow(keys.clone(), config.cluster.token_file.clone());
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(saving));
         }
+
         let (leaderships_sender, leaderships) = watch::channel(None);
         let node = config.coordinator.node;
         let loader = Loader::new(index.clone(), Segments(store.clone()));
@@ -257,6 +274,7 @@ impl Coordinator {
         let loading = Arc::clone(&loader).run(raft.clone(), is_active, shutdown.clone());
         let after = config.coordinator.archive_after.0;
         let archiver = Archiver { raft: raft.clone(), loader, after };
+
         let gc = {
             let raft = raft.clone();
             GarbageCollector::new(store.clone(), move || raft.records())
@@ -265,6 +283,7 @@ impl Coordinator {
             Arc::new(FlightLogCollector { store: store.clone(), questions: Arc::default() });
         let (audit, audit_log) =
             (fronts.audit.clone(), AuditLog::new(store.clone(), raft.clone(), is_active));
+
         let options = TermOptions {
             issues_keys: !config.store.s3.role.is_empty(),
             audit: audit.clone(),
@@ -286,6 +305,7 @@ impl Coordinator {
             features,
             leaderships: leaderships_sender,
         };
+
         let peers = Peers::new(&config, raft.clone());
         let routed = fronts.routed.clone();
         let http = match http.take() {
@@ -306,11 +326,13 @@ impl Coordinator {
                 HttpFront::open(front, raft.clone(), &queues, config.store_section())
             }
         };
+
         let numbers =
             Numbers { raft: raft.clone(), leaderships: leaderships.clone(), index: index.clone() };
         leader_loop.options.http =
             HttpUrl { listen: Arc::clone(&http.address), own: config.own_address().cloned() };
         http.metrics.set(move || numbers.clone().collect());
+
         let peers = Arc::new(peers);
         let forwarder = Forwarder {
             leaderships: leaderships.clone(),
@@ -323,6 +345,7 @@ impl Coordinator {
         let reporting = crate::queues::reports::send(forwarder.clone());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(reporting));
         http.connect(forwarder, shutdown.clone());
+
         let services = Services {
             audit,
             audit_log,
@@ -343,9 +366,11 @@ impl Coordinator {
         };
         let server = services.serve(&config, listener, shutdown.clone())?;
         info!(%node, %address, "the coordinator is listening");
+
         let readiness = log_readiness(raft.watch_status(), config.coordinator.clone(), address);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(readiness));
         tokio::spawn(loading);
+
         let parts = Parts {
             leading: tokio::spawn(leader_loop.run(shutdown.clone())),
             gc,
@@ -373,32 +398,32 @@ pub struct CoordinatorHandle {
     leaderships: Leaderships,
     shutdown: CancellationToken,
     audit_recorder: AuditRecorder,
-    /// Absent when it has stopped.
+    /// `None` once the coordinator has stopped.
     http: Option<HttpFront>,
-    /// Absent after its end.
+    /// `None` once the task has been joined.
     main: Option<Main>,
 }
 
-/// The task that runs everything.
+/// The task that supervises all others.
 type Main = JoinHandle<Result<(), CoordinatorError>>;
 
 impl CoordinatorHandle {
-    /// The address on which it listens.
+    /// Returns the address on which the coordinator listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The state of the Raft group, as far as it knows.
+    /// Returns this coordinator's view of the Raft group.
     pub fn status(&self) -> RaftStatus {
         self.raft.status()
     }
 
-    /// The records that it has applied.
+    /// Returns the records that this coordinator has applied.
     pub fn records(&self) -> Arc<coordinator_core::Records> {
         self.raft.records()
     }
 
-    /// Whether it leads and accepts requests.
+    /// Returns whether this coordinator leads and accepts requests.
     pub fn is_leading(&self) -> bool {
         self.leaderships.borrow().is_some()
     }
@@ -406,7 +431,7 @@ impl CoordinatorHandle {
     /// Waits until this coordinator leads or knows the leader, so that requests are answered.
     ///
     /// # Errors
-    /// If it stops before.
+    /// Fails if the coordinator stops first.
     pub async fn ready(&mut self) -> Result<(), CoordinatorError> {
         let (mut status, mut leaderships) = (self.raft.watch_status(), self.leaderships.clone());
         loop {
@@ -415,6 +440,7 @@ impl CoordinatorHandle {
                 let status = status.borrow_and_update();
                 (status.leader, status.node)
             };
+
             if leads || leader.is_some_and(|leader| leader != node) {
                 return Ok(());
             }
@@ -429,15 +455,15 @@ impl CoordinatorHandle {
         }
     }
 
-    /// Waits until it ends.
+    /// Waits until the coordinator ends.
     ///
     /// # Errors
-    /// Why it ended.
+    /// Returns the error with which the coordinator ended.
     pub async fn ended(&mut self) -> Result<(), CoordinatorError> {
         joined(&mut self.main).await
     }
 
-    /// Stops it. Workers and clients are told to use another coordinator.
+    /// Stops the coordinator. Workers and clients are told to use another one.
     ///
     /// # Errors
     /// If it had already ended with an error.
@@ -463,7 +489,7 @@ impl fmt::Debug for CoordinatorHandle {
     }
 }
 
-/// Waits for the end of the task. It returns at once if the task has already ended.
+/// Waits for the supervisor task, and returns at once if it was already joined.
 async fn joined(main: &mut Option<Main>) -> Result<(), CoordinatorError> {
     let Some(task) = main else { return Ok(()) };
     let ended = task.await;
@@ -486,7 +512,7 @@ impl Parts {
         let mut server_ended = false;
         let result = tokio::select! {
             biased;
-            // This comes first, because the server also ends on shutdown, which is no error.
+            // Check this first, because the server also ends on shutdown, and that is not an error.
             () = self.shutdown.cancelled() => Ok(()),
             ended = &mut self.server => {
                 server_ended = true;
@@ -503,12 +529,14 @@ impl Parts {
                 }
             }
         };
+
         self.shutdown.cancel();
-        // The leader loop first, so that workers and clients are told before their connections close.
+        // Stop the leader loop first, so that workers and clients are notified before their
+        // connections close.
         if self.leading.await.is_err() {
             warn!("the leader loop ended with a panic");
         }
-        // Then Raft, so that the other coordinators soon elect a leader.
+        // Stop Raft next, so that the other coordinators elect a new leader soon.
         tokio::join!(self.raft.stop(), self.gc.finish(GC_WAIT));
         if !server_ended && tokio::time::timeout(DRAIN_WAIT, &mut self.server).await.is_err() {
             self.server.abort();
@@ -529,6 +557,7 @@ fn bind(
         ErrorKind::AddrInUse => CoordinatorError::PortInUse { address: configured.clone() },
         _ => CoordinatorError::Listen { address: configured.clone(), source },
     };
+
     let listener = match listener {
         Some(listener) => listener,
         None => configured.listen().map_err(failed)?,

@@ -1,4 +1,4 @@
-//! The errors with which a coordinator ends.
+//! The errors that stop a coordinator.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use store::StoreError;
 
 use crate::raft_node::{FolderError, StartError, StopReason};
 
-/// Why a coordinator did not start, or ended.
+/// The reason that a coordinator failed to start, or ended.
 #[derive(Debug, thiserror::Error)]
 pub enum CoordinatorError {
     /// The configuration is not valid.
@@ -25,12 +25,12 @@ pub enum CoordinatorError {
         /// The address.
         address: Address,
     },
-    /// It cannot listen on the address.
+    /// The coordinator cannot listen on the address.
     #[error("cannot listen on `{address}`: {source}")]
     Listen {
         /// The address.
         address: Address,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The token is not valid.
@@ -45,20 +45,20 @@ pub enum CoordinatorError {
     /// The object store cannot be used.
     #[error("object store `{uri}`: {source}")]
     Store {
-        /// The store.
+        /// The store's URI.
         uri: String,
-        /// Why.
+        /// The underlying error.
         source: Box<StoreError>,
     },
     /// Raft cannot start.
     #[error("cannot start Raft in `{}`: {source}", dir.display())]
     Raft {
-        /// Its folder.
+        /// The Raft folder.
         dir: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: Box<StartError>,
     },
-    /// There are no random numbers.
+    /// The system's random number source failed.
     #[error(transparent)]
     Random(#[from] RandomError),
     /// The server ended.
@@ -69,13 +69,13 @@ pub enum CoordinatorError {
     RaftStopped {
         /// The coordinator.
         node: NodeId,
-        /// Why.
+        /// The reason that Raft stopped.
         reason: StopReason,
     },
 }
 
 impl CoordinatorError {
-    /// Whether the coordinator can continue when there is more room on its disk.
+    /// Returns whether the coordinator can continue once disk space is freed.
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             Self::RaftStopped { reason, .. } => matches!(reason, StopReason::DiskFull(_)),
@@ -86,7 +86,7 @@ impl CoordinatorError {
         }
     }
 
-    /// The exit code for this error.
+    /// Returns the exit code class for this error.
     pub fn exit_class(&self) -> ExitClass {
         match self {
             Self::Config(_) | Self::Token | Self::Connect(_) => ExitClass::Usage,

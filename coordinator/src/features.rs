@@ -1,4 +1,4 @@
-//! Brings the requests for feature groups to the leader, which has their values.
+//! Routes feature store requests to the leader, which holds the feature values.
 
 mod reads;
 mod routes;
@@ -10,6 +10,7 @@ use api::config::{ClusterConfig, ConfigError};
 use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::offload::TaskError;
+use api::protocol::row_error::RowError;
 use coordinator_core::kinds::feature_group::Request;
 use features::{Error, Groups, Options, parse_request};
 use futures::StreamExt;
@@ -24,10 +25,10 @@ use crate::leader::leadership::Leadership;
 use crate::rpc::entrance::{Entrance, Items};
 use crate::rpc::forward::Forwarder;
 
-/// Longer requests are parsed on a thread of their own.
+/// Longer requests are parsed on a separate thread.
 const SHORT_BYTES: usize = 64 << 10;
 
-/// Where this coordinator keeps features while it leads.
+/// Returns the feature store options that this coordinator uses while it leads.
 pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Options>, ConfigError> {
     let valkey = config.features.valkey.as_ref().map(|address| address.reveal().parse());
     let wrong = |why: String| ConfigError::Disagreement(format!("features.valkey: {why}"));
@@ -36,16 +37,17 @@ pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Option
         objects: Objects::of(&config.store_section()),
         folder: config.cluster.dir.join("raft").join(config.coordinator.node.to_string()),
         valkey: valkey.transpose().map_err(wrong)?,
-        // Each term sets it.
+        // Each leader term overrides this.
         has_peers: true,
     }))
 }
 
-/// The handler of the task that ends a group.
+/// Handles the task that erases a deleted feature group.
 pub(crate) async fn erase(groups: Arc<Groups>, name: String) -> Result<(), TaskError> {
     groups.erase(&name).await.map_err(|error| TaskError {
         is_temporary: !matches!(error, Error::Broken(_)),
         message: error.to_string(),
+        code: None,
     })
 }
 
@@ -60,7 +62,7 @@ async fn parse<T: Send + 'static>(
     parsed.map_err(|error| Status::invalid_argument(format!("cannot read the request: {error}")))
 }
 
-/// The leader's answer to a call of gRPC.
+/// Handles one gRPC call on the leader.
 pub(crate) async fn answer_call(
     entrance: &Entrance,
     caller: &Caller,
@@ -69,17 +71,19 @@ pub(crate) async fn answer_call(
 ) -> Result<pb::ExecuteReply, Status> {
     let rights = entrance.rights(caller, "features")?;
     let (mut group, request) = (request.group, parse(request.json, parse_request).await?);
+
     let name = coordinator_core::kinds::feature_group::name_of(&group);
     match rights.id_of(&entrance.raft.records(), "feature-group", name.as_str()) {
         Ok(id) if id != name.as_str() => group = id,
         Ok(_) => {}
         Err(refusal) => return Err(crate::rpc::status::refused(refusal)),
     }
+
     entrance.allow_features(&rights, &group, &request)?;
     answer(leadership, &group, request).await
 }
 
-/// The leader's answers to a stream of calls, until its term ends.
+/// Handles a stream of calls on the leader, until its term ends.
 pub(crate) fn answer_stream(
     entrance: Entrance,
     caller: Caller,
@@ -90,7 +94,10 @@ pub(crate) fn answer_stream(
     let shared = Arc::new((entrance, caller, leadership));
     let replies = requests.then(move |request| {
         let shared = Arc::clone(&shared);
-        async move { answer_call(&shared.0, &shared.1, shared.2.clone(), request?).await }
+        async move {
+            let (entrance, caller, leadership) = &*shared;
+            answer_call(entrance, caller, leadership.clone(), request?).await
+        }
     });
     Box::pin(replies.take_until(over))
 }
@@ -102,14 +109,24 @@ async fn answer(
 ) -> Result<pb::ExecuteReply, Status> {
     match leadership.features.answer(group, request).await {
         Ok(json) => Ok(pb::ExecuteReply { json: json.into_bytes(), notices: Vec::new() }),
-        Err(Error::Invalid(text)) => Err(Status::invalid_argument(text)),
-        Err(Error::NotFound(text)) => Err(Status::not_found(text)),
-        Err(Error::Conflict(text) | Error::Broken(text)) => Err(Status::failed_precondition(text)),
-        Err(Error::Unavailable(text) | Error::Lost(text)) => Err(Status::unavailable(text)),
+        Err(error) => Err(error_status(error)),
     }
 }
 
-/// The way from this coordinator's HTTP port to the leader; cheap to clone.
+fn error_status(error: Error) -> Status {
+    match error {
+        Error::Invalid(text) => Status::invalid_argument(text),
+        Error::NotFound(text) => Status::not_found(text),
+        Error::Conflict(text) | Error::Broken(text) => Status::failed_precondition(text),
+        Error::Unavailable(text) | Error::Lost(text) => Status::unavailable(text),
+        Error::InRow { row, error } => {
+            let row_error = RowError { row, problem: error.to_string() };
+            row_error.to_status(error_status(*error).code())
+        }
+    }
+}
+
+/// Sends feature requests from this coordinator's HTTP port to the leader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Access(watch::Sender<Option<Arc<Reads>>>);
 
@@ -118,24 +135,27 @@ impl Access {
         Self(watch::Sender::new(None))
     }
 
-    /// Called whenever Raft has started.
+    /// Sets the route to the leader. Called each time Raft starts.
     pub(crate) fn follow(&self, forwarder: Forwarder) {
         self.0.send_replace(Some(Arc::new(Reads::new(forwarder))));
     }
 
-    /// The answer as JSON.
+    /// Sends a request to the leader, and returns the response as JSON.
     pub(crate) async fn ask(&self, group: &str, request: Request) -> Result<Vec<u8>, Status> {
         let reads = self.0.borrow().clone();
         let reads = reads.ok_or_else(|| Status::unavailable("this coordinator is starting"))?;
+
         if let Some(shared) = reads.join(group, &request)
             && let Ok(answer) = shared.await
         {
             return answer;
         }
+
         let here = |leadership, request| answer(leadership, group, request);
         let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
             let request = request.map(|request| message(group, &request));
-            // In a box, so that the leader's own answers need no room for it.
+            // Box the future, so that it does not enlarge the future for requests that the leader
+            // handles itself.
             Box::pin(async move { rpc.features(request).await })
         };
         let answer = reads.forwarder.answer(tonic::Request::new(request), here, there).await?;

@@ -1,8 +1,9 @@
-//! Answers `cluster flight`: asks the running ranks for their logs, reads the kept logs of the others, and lets
-//! the core compare them.
+//! Serves `cluster flight`. A *flight log* lists a rank's recent collective operations. This module
+//! queries the running ranks for theirs, reads the stored logs of the other ranks, and has the core
+//! compare them.
 //!
-//! Nothing of it is recorded or acknowledged. A rank that does not answer in time has no log, which is useful
-//! to know, too.
+//! Nothing here is recorded or acknowledged. A rank that does not respond in time has no log, which
+//! is itself a useful finding.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,46 +31,46 @@ use crate::leader::attempts;
 use crate::leader::leadership::{LeaderQuestion, Leadership};
 use crate::rpc::status::leadership_lost;
 
-/// A running rank answers within a few milliseconds, if it gets processor time and can be reached.
+/// A running rank responds within a few milliseconds, if it gets CPU time and is reachable.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
-/// A worker has the stacks of a rank's threads within two seconds, from the rank or from the kernel.
+/// A worker gets a rank's thread stacks within two seconds, from the rank or from the kernel.
 const STACKS_WAIT: Duration = Duration::from_secs(3);
-/// If the store takes longer for a request, the report is made without it, before the caller gives up.
+/// If a store request takes longer, the report is built without it, before the caller gives up.
 const STORE_WAIT: Duration = Duration::from_secs(3);
-/// Logs read at once.
 const READS_AT_ONCE: usize = 16;
-/// Operations of all ranks together: at some 350 bytes each, the answer stays well below the limit.
+/// The most operations across all ranks. At about 350 bytes each, the response stays well below the
+/// size limit.
 const ENTRIES_IN_ALL: usize = 64 << 10;
-/// Operations of each rank in any case: the present one and those before it.
+/// The fewest operations requested per rank: the current one and those just before it.
 const ENTRIES_MIN: usize = 16;
 
-/// Generations of a job whose logs are kept, the newest.
+/// How many of a job's newest generations keep their logs.
 const GENERATIONS_KEPT: usize = 8;
 
-/// The answer of a rank, or why there is none.
+/// A rank's response, or the reason that there is none.
 type Told = Result<Answer, String>;
 
-/// The answer to one kind of question.
+/// A rank's response to a diagnostic query.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    /// Its last collective operations.
+    /// The rank's most recent collective operations.
     Flight(Box<FlightLog>),
-    /// The stacks of its threads.
+    /// The stacks of the rank's threads.
     Stacks(Box<StackDump>),
 }
 
-/// Which stacks belong to a report.
+/// Selects the stack dumps to include in a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WantedStacks {
-    /// None.
+    /// No stacks.
     None,
-    /// The kept ones of ranks that were replaced.
+    /// The stored stacks of ranks that were replaced.
     Kept,
-    /// The present ones of running ranks.
+    /// The current stacks of running ranks.
     Live,
 }
 
-/// Questions that wait for answers.
+/// The queries to ranks that are waiting for responses.
 pub(crate) struct Questions {
     next: AtomicU64,
     open: Mutex<BTreeMap<u64, Open>>,
@@ -87,7 +88,7 @@ impl Default for Questions {
 }
 
 impl Questions {
-    /// Opens a question to at most `ranks` ranks.
+    /// Opens a query to at most `ranks` ranks.
     fn ask(self: &Arc<Self>, job: &Name, ranks: usize) -> Question {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (answers, inbox) = mpsc::channel(ranks.max(1));
@@ -95,18 +96,18 @@ impl Questions {
         Question { number, questions: Arc::clone(self), inbox }
     }
 
-    /// A worker answers; an answer to no open question is dropped.
+    /// Delivers a worker's response. A response that matches no open query is dropped.
     pub(crate) fn answer(&self, number: u64, task: &TaskId, told: Told) {
         let open = lock(&self.open);
         let Some(question) = open.get(&number) else { return };
         if question.job == task.workload {
-            // Full only when somebody answers more often than it was asked.
+            // The channel is full only if more responses arrive than were requested.
             let _ = question.answers.try_send((task.clone(), told));
         }
     }
 }
 
-/// One open question; closed when dropped.
+/// The receiving end of an open query. Dropping it closes the query.
 struct Question {
     number: u64,
     questions: Arc<Questions>,
@@ -114,7 +115,7 @@ struct Question {
 }
 
 impl Question {
-    /// The answers of so many ranks, or those that came within `wait`.
+    /// Waits for `count` responses, or returns those that arrived within `wait`.
     async fn answers(&mut self, count: usize, wait: Duration) -> BTreeMap<TaskId, Told> {
         let deadline = Instant::now() + wait;
         let mut answers = BTreeMap::new();
@@ -140,7 +141,8 @@ pub(crate) struct FlightLogCollector {
 }
 
 impl FlightLogCollector {
-    /// The flight logs of a job; without `wanted` those of the present generation, or else the newest kept ones.
+    /// Builds a job's flight report. Without `requested`, it covers the current generation, or else
+    /// the newest one with stored logs.
     pub(crate) async fn report(
         &self,
         leadership: &Leadership,
@@ -159,6 +161,7 @@ impl FlightLogCollector {
                 wanted.0, status.generation.0
             )));
         }
+
         let mut generation = wanted.unwrap_or(status.generation);
         let count = ranks_in(job, generation);
         let mut ranks: Vec<RankFlight> = (0..count).map(|rank| unknown(job, Rank(rank))).collect();
@@ -166,11 +169,13 @@ impl FlightLogCollector {
         let entries = (ENTRIES_IN_ALL / ranks.len()).clamp(ENTRIES_MIN, FLIGHT_ENTRIES_MAX);
         let is_live = generation == status.generation
             && self.ask_logs(leadership, name, generation, entries, &mut ranks).await?;
+
         let kept = in_time(list(&self.store, name, keys::parse_flight)).await;
         let kept = kept.unwrap_or_else(|why| {
             notes.push(format!("the kept flight logs cannot be listed: {why}"));
             BTreeMap::new()
         });
+
         let stacks = match stacks {
             WantedStacks::None => Vec::new(),
             WantedStacks::Live => {
@@ -181,9 +186,10 @@ impl FlightLogCollector {
                 Vec::new()
             }),
         };
+
         if !is_live && wanted.is_none() && !kept.contains_key(&generation) {
             let newest = kept.keys().rev().find(|kept| **kept < generation).copied();
-            // Of a rank that hung, there may be stacks only.
+            // A rank that hung may have left only stacks.
             let newest = newest.or_else(|| stacks.first().map(|dump| dump.generation));
             generation = newest.ok_or_else(|| {
                 let why = notes.first().map(|note| format!("; {note}")).unwrap_or_default();
@@ -199,6 +205,7 @@ impl FlightLogCollector {
             ));
             ranks.extend((count..ranks_in(job, generation)).map(|rank| unknown(job, Rank(rank))));
         }
+
         let own = kept.get(&generation).cloned().unwrap_or_default();
         self.read_kept(job, generation, &own, entries, &mut ranks, is_live).await;
         let findings = findings(generation, &ranks);
@@ -207,7 +214,7 @@ impl FlightLogCollector {
         Ok(FlightReport { job, phase, generation, ranks, notes, findings, verdict, stacks })
     }
 
-    /// Asks running ranks, and waits for their answers.
+    /// Queries the running ranks, and waits for their responses.
     async fn ask(
         &self,
         leadership: &Leadership,
@@ -219,12 +226,15 @@ impl FlightLogCollector {
         let mut question = self.questions.ask(job, LANES_MAX as usize);
         let number = question.number;
         let places = leadership.ask_ranks(job.clone(), generation, number, asked).await?;
+
         let reached = places.iter().filter(|place| place.session.is_some()).count();
         let mut answers = tokio::select! {
             answers = question.answers(reached, wait) => answers,
-            // The sessions have ended with the leadership: missing answers would say nothing of the ranks.
+            // The sessions ended with the leadership, so missing responses would say nothing about
+            // the ranks.
             () = leadership.over.cancelled() => return Err(leadership_lost()),
         };
+
         let told = places.into_iter().map(|place| {
             let told = answers.remove(&place.task);
             (place, told)
@@ -232,7 +242,7 @@ impl FlightLogCollector {
         Ok(told.collect())
     }
 
-    /// Asks the running ranks for their flight logs. False when there is none.
+    /// Fills `ranks` with the running ranks' flight logs. Returns `false` if no rank is running.
     async fn ask_logs(
         &self,
         leadership: &Leadership,
@@ -244,6 +254,7 @@ impl FlightLogCollector {
         let asked = LeaderQuestion::Flight { entries: entries as u32 };
         let answers = self.ask(leadership, job, generation, asked, ANSWER_WAIT).await?;
         let is_live = !answers.is_empty();
+
         for (place, told) in answers {
             let Some(flight) = ranks.iter_mut().find(|flight| flight.rank == place.rank) else {
                 continue;
@@ -270,8 +281,8 @@ impl FlightLogCollector {
         Ok(is_live)
     }
 
-    /// Asks running ranks, or only one, for the stacks of their threads. Returns the answers that came in time,
-    /// by rank. `keep`: their workers keep them, too.
+    /// Requests thread stacks from all running ranks, or from `only` one. Returns the dumps that
+    /// arrived in time, ordered by rank. With `keep`, the workers also store them.
     pub(crate) async fn ask_stacks(
         &self,
         leadership: &Leadership,
@@ -289,7 +300,8 @@ impl FlightLogCollector {
         Ok(stacks.collect())
     }
 
-    /// The kept stacks of one generation: the wanted one, else the newest that has some.
+    /// Reads the stored stacks of the `requested` generation, or else of the newest one that has
+    /// any.
     async fn read_stacks(
         &self,
         job: &Name,
@@ -304,7 +316,7 @@ impl FlightLogCollector {
         Ok(dumps)
     }
 
-    /// Reads the kept logs of ranks that have not answered.
+    /// Reads the stored logs of ranks that have not responded.
     async fn read_kept(
         &self,
         job: &Workload<Spec>,
@@ -325,10 +337,12 @@ impl FlightLogCollector {
                 flight.absent = format!("{}, and its log was not kept", flight.absent);
             }
         }
+
         let read = async |(key, flight): (&String, &mut RankFlight)| {
             match self.read::<FlightLog>(key, FLIGHT_LOG_BYTES_MAX).await {
                 Ok(mut log) => {
-                    // Cut at once: whole logs of a large gang would fill the memory.
+                    // Truncate right away, because the full logs of a large gang would exhaust
+                    // memory.
                     log.keep_last(entries);
                     flight.absent.clear();
                     (flight.source, flight.host) = (FlightSource::Kept, log.host.clone());
@@ -349,10 +363,10 @@ impl FlightLogCollector {
 /// Parses keys of one kind.
 type ParseKey = fn(&Name, &str) -> Option<(Generation, Rank)>;
 
-/// The keys of the kept objects of one generation.
+/// The object keys stored for one generation, by rank.
 type Kept = BTreeMap<Rank, String>;
 
-/// The kept objects of one kind, by generation.
+/// Lists the stored objects that `parse` recognises, by generation.
 async fn list(
     store: &Store,
     job: &Name,
@@ -367,7 +381,7 @@ async fn list(
     Ok(kept)
 }
 
-/// Deletes the kept logs of all but the newest generations, and likewise the stacks.
+/// Deletes the stored logs and stacks of all but the newest generations.
 pub(crate) async fn drop_old_flights(store: &Store, job: &Name) -> Result<(), StoreError> {
     for parse in [keys::parse_flight as ParseKey, keys::parse_stacks] {
         let kept = list(store, job, parse).await?;
@@ -382,8 +396,8 @@ async fn in_time<T>(work: impl Future<Output = Result<T, StoreError>>) -> Result
     attempts::in_time(STORE_WAIT, work).await.map_err(|error| error.to_string())
 }
 
-/// The number of ranks of a generation. For a former one it is not recorded: then it is what the job needs, or
-/// what it has now.
+/// Returns the number of ranks in a generation. That is not recorded for earlier generations, so
+/// the estimate is the larger of the job's minimum and its current size.
 fn ranks_in(job: &Workload<Spec>, generation: Generation) -> u32 {
     let present = u32::try_from(job.status.gang.len()).unwrap_or(u32::MAX);
     match &job.spec {
@@ -394,7 +408,7 @@ fn ranks_in(job: &Workload<Spec>, generation: Generation) -> u32 {
     }
 }
 
-/// A rank of which only the place is known.
+/// Returns a report entry for a rank of which only the placement is known.
 fn unknown(job: &Workload<Spec>, rank: Rank) -> RankFlight {
     let place = job.status.gang.iter().find(|place| place.rank == rank);
     RankFlight {
@@ -407,7 +421,7 @@ fn unknown(job: &Workload<Spec>, rank: Rank) -> RankFlight {
     }
 }
 
-/// How a rank ended, if the job's record says so.
+/// Describes how a rank ended, if the job's record says so.
 fn known_end(job: &Workload<Spec>, generation: Generation, rank: Rank) -> Option<String> {
     let cause = job.status.first_cause.as_ref()?;
     let is_it = cause.generation == generation && cause.rank == Some(rank);
@@ -433,6 +447,7 @@ mod tests {
             JobStatus { generation: Generation(4), gang: vec![left], ..JobStatus::default() };
         let name = spec.name.clone();
         let mut job = Workload::of(name.clone(), name, Spec::Job(spec), status);
+
         assert_eq!((ranks_in(&job, Generation(4)), ranks_in(&job, Generation(3))), (1, 3));
         job.status.gang.clear();
         assert_eq!(ranks_in(&job, Generation(4)), 3);
@@ -444,6 +459,7 @@ mod tests {
         let uri = format!("file://{}", folder.path().display());
         let store = Store::open(&api::config::StoreSection::default(), &uri).expect("opens");
         let job: Name = "a".parse().expect("a name");
+
         let last = GENERATIONS_KEPT as u64 + 3;
         for generation in 1..=last {
             for rank in [0, 11] {
@@ -453,6 +469,7 @@ mod tests {
                 }
             }
         }
+
         drop_old_flights(&store, &job).await.expect("deletes");
         for parse in [keys::parse_flight as ParseKey, keys::parse_stacks] {
             let kept = list(&store, &job, parse).await.expect("lists");
@@ -474,6 +491,7 @@ mod tests {
         let mut question = questions.ask(&job, 3);
         let number = question.number;
         assert_ne!(number, FLIGHT_LAST);
+
         let log = |rank| {
             let log = FlightLog { rank: Rank(rank), ..FlightLog::default() };
             Ok(Answer::Flight(Box::new(log)))
@@ -483,12 +501,15 @@ mod tests {
         questions.answer(number, &other, log(1));
         questions.answer(number + 1, &task(2, 1), log(1));
         questions.answer(number, &task(2, 2), Err("it has just been started".into()));
+
         let answers = question.answers(2, ANSWER_WAIT).await;
         let told: Vec<_> = answers.iter().map(|(task, log)| (task.rank.0, log.is_ok())).collect();
         assert_eq!(told, [(0, true), (2, false)]);
+
         drop(question);
         assert!(lock(&questions.open).is_empty());
         questions.answer(number, &task(2, 1), log(1));
+
         let mut question = questions.ask(&job, 1);
         questions.answer(question.number, &task(2, 0), log(0));
         assert_eq!(question.answers(1, ANSWER_WAIT).await.len(), 1, "nothing more is waited for");

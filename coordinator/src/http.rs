@@ -1,5 +1,5 @@
-//! The HTTP port of this coordinator. It forwards requests for an endpoint to the endpoint's replicas, also
-//! while another or no coordinator leads.
+//! This coordinator's HTTP port. Requests for an endpoint are forwarded to its replicas, even while
+//! another coordinator leads or there is no leader.
 
 mod demand;
 mod endpoints;
@@ -26,16 +26,15 @@ use crate::raft_node::RaftHandle;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::peers::Peers;
 
-/// Pause before another attempt to listen.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The address of the HTTP port, as soon as it is open.
 pub(crate) type HttpAddress = Arc<OnceLock<SocketAddr>>;
 
-/// What answers there, from the same moment.
+/// The HTTP port's router, set as soon as the port is open.
 pub(crate) type HttpRoutes = Arc<OnceLock<Router>>;
 
-/// How other hosts reach that port.
+/// The URL at which other hosts reach the HTTP port.
 #[derive(Clone, Default)]
 pub(crate) struct HttpUrl {
     pub(crate) listen: HttpAddress,
@@ -44,15 +43,15 @@ pub(crate) struct HttpUrl {
 }
 
 impl HttpUrl {
-    /// Empty if the port is not open.
+    /// Returns the URL, or an empty string if the port is not open.
     pub(crate) fn get(&self) -> String {
         let both = self.listen.get().zip(self.own.as_ref());
         both.map(|(listen, own)| api::protocol::tenant::http_url(*listen, own)).unwrap_or_default()
     }
 }
 
-/// The HTTP port of a coordinator. It stays open while the coordinator restarts because its disk was full, and
-/// then uses the last known records. It closes when this is dropped.
+/// A coordinator's HTTP port. The port stays open, using the last known records, while the
+/// coordinator restarts after a full disk. It closes when this value is dropped.
 pub(crate) struct HttpFront {
     pub(crate) address: HttpAddress,
     pub(crate) routes: HttpRoutes,
@@ -66,7 +65,7 @@ pub(crate) struct HttpFront {
 }
 
 impl HttpFront {
-    /// Opens the port in the background. The coordinator also works if that is not possible.
+    /// Opens the port in the background. The coordinator keeps working even if that fails.
     pub(crate) fn open(
         mut options: GatewayOptions,
         raft: RaftHandle,
@@ -75,10 +74,12 @@ impl HttpFront {
     ) -> Self {
         let (address, shutdown) = (HttpAddress::default(), CancellationToken::new());
         let (raft, newest) = watch::channel(raft);
+
         let features = Access::new();
         let fronts = &mut options.fronts;
         let guarded = queues.routes(newest.clone()).merge(features.routes());
         fronts.queues = std::mem::take(&mut fronts.queues).merge(guarded);
+
         let peers = watch::Sender::new(None);
         let source = guard::Newest(newest.clone(), peers.subscribe());
         let gate = Gate::new(options.keys.clone(), fronts.audit.clone(), source);
@@ -88,25 +89,28 @@ impl HttpFront {
         {
             *router = std::mem::take(router).layer(Extension(gate.clone()));
         }
+
         let issuing = store_keys::routes(gate.clone(), options.keys.clone(), store);
         fronts.routed = std::mem::take(&mut fronts.routed).merge(issuing);
+
         let endpoints = Arc::new(Endpoints::new(newest, features.clone(), gate.clone()));
         let (metrics, demands) = (options.metrics.clone(), endpoints.demands.clone());
         let routes = HttpRoutes::default();
-        let opened = (Arc::clone(&address), Arc::clone(&routes));
-        tokio::spawn(serve_http(options, endpoints, opened, shutdown.clone()));
+        tokio::spawn(serve_http(options, endpoints, Arc::clone(&address), Arc::clone(&routes), shutdown.clone()));
+
         let _shutdown = shutdown.drop_guard();
         Self { address, routes, metrics, features, gate, raft, peers, demands, _shutdown }
     }
 
-    /// Lets the gate ask the leader, and tells the leader of the requests for variants that scale, until `shutdown`.
+    /// Connects the gate to the leader, and reports the load on autoscaled variants to the leader
+    /// until `shutdown`.
     pub(crate) fn connect(&self, forwarder: Forwarder, shutdown: CancellationToken) {
         self.peers.send_replace(Some(Arc::clone(&forwarder.peers)));
         let reporting = demand::report(self.demands.clone(), forwarder);
         tokio::spawn(shutdown.run_until_cancelled_owned(reporting));
     }
 
-    /// Uses the records of a Raft node that has started again.
+    /// Switches to the records of a restarted Raft node.
     pub(crate) fn follow(&self, raft: RaftHandle) {
         self.raft.send_replace(raft);
     }
@@ -115,7 +119,8 @@ impl HttpFront {
 async fn serve_http(
     options: GatewayOptions,
     endpoints: Arc<Endpoints>,
-    (address, routes): (HttpAddress, HttpRoutes),
+    address: HttpAddress,
+    routes: HttpRoutes,
     shutdown: CancellationToken,
 ) {
     while !shutdown.is_cancelled() {

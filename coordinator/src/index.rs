@@ -1,9 +1,11 @@
-//! The index of a coordinator: lists of records with a filter, an order and pages.
+//! A coordinator's record index, which serves filtered, sorted and paginated lists.
 //!
-//! It consists of two SQLite databases with the same tables: one in memory for the records in Raft, and a file for the
-//! archived ones. Both are caches. Raft's thread does no work for them, and the leader's loop only reads single records.
+//! The index consists of two SQLite databases with the same tables: one in memory for the records
+//! in Raft, and a file for the archived ones. Both are caches. The Raft thread does no work for
+//! them, and the leader loop reads only single records.
 //!
-//! SQLite only stores. The cells are in sorted columns (`block.rs`, `column.rs`), which `select.rs` searches.
+//! SQLite is used only for storage. The *cells* (field values) are kept in sorted columns
+//! (`block.rs`, `column.rs`), which `select.rs` searches.
 
 mod archived;
 mod block;
@@ -41,12 +43,12 @@ use self::query::Checked;
 use crate::raft_node::RaftHandle;
 use crate::rpc::status::refused;
 
-/// Largest size of the records in the answer to `List`.
+/// The largest total size of the records in a `List` response.
 const LIST_BYTES_MAX: usize = REPLY_BYTES_MAX - (1 << 20);
-/// Size that such an answer adds to each record: its version and the names of two fields.
+/// The bytes that a `List` response adds per record: the version and two field names.
 const RECORD_OVERHEAD: usize = 48;
 
-/// The index; cheap to clone. It dereferences to the archived records.
+/// The record index. Cheap to clone, and dereferences to the archived part.
 #[derive(Clone, Debug)]
 pub(crate) struct Index {
     cluster_id: Arc<str>,
@@ -73,7 +75,8 @@ impl Index {
         })
     }
 
-    /// One page as JSON. It contains everything that this coordinator has applied.
+    /// Returns one page of results as JSON. The page reflects everything that this coordinator has
+    /// applied.
     pub(crate) async fn page(&self, raft: &RaftHandle, query: &Query) -> Result<Vec<u8>, Status> {
         let mut query = query.clone();
         if query.filter.iter().any(|condition| condition.field == "experiment") {
@@ -81,15 +84,17 @@ impl Index {
             self.reach(needed(&records, &[KIND_EXPERIMENT, KIND_NAME])).await?;
             experiments::resolve_titles(&records, &mut query).map_err(refused)?;
         }
+
         let query = Checked::new(&query, &self.cluster_id).map_err(Status::invalid_argument)?;
         let mut kinds: Vec<&str> =
             query.kinds.iter().copied().filter(|kind| query.lists_ended(kind)).collect();
         kinds.extend(query.needs_experiments().then_some(KIND_EXPERIMENT));
+
         let page = self.read(raft, &kinds, move |sources| sources.page(&query)).await?;
         page.map_err(Status::invalid_argument)
     }
 
-    /// The number of records by kind and state.
+    /// Returns the number of records by kind and state.
     pub(crate) async fn counts(
         &self,
         raft: &RaftHandle,
@@ -100,7 +105,7 @@ impl Index {
         .await
     }
 
-    /// All records of a kind whose ids begin with `id_prefix`, in this order.
+    /// Returns all records of a kind whose ids begin with `id_prefix`, sorted by id.
     pub(crate) async fn all(
         &self,
         raft: &RaftHandle,
@@ -110,6 +115,7 @@ impl Index {
         let (records, archived) = (raft.records(), Arc::clone(&self.archived));
         let needed = needed(&records, &[&kind]);
         self.reach(needed).await?;
+
         blocking(move || {
             let (mut all, mut bytes) = (BTreeMap::new(), 0);
             let mut add = |id: String, record: Versioned| {
@@ -121,6 +127,7 @@ impl Index {
                 let visit = |id: String, record| is_hidden(&records, &kind, &id) || add(id, record);
                 archived.read(needed, |db| archived::each(db, &kind, &id_prefix, "", visit))?;
             }
+
             if bytes > LIST_BYTES_MAX {
                 return Err(Status::resource_exhausted(format!(
                     "there are more than {REPLY_BYTES_MAX} bytes of `{kind}` records: use a longer id prefix, or a \
@@ -132,7 +139,7 @@ impl Index {
         .await
     }
 
-    /// The state of a record at the version of `records`, or a later one. It blocks.
+    /// Returns a record as of the version of `records`, or a later one. This call blocks.
     pub(crate) fn present(
         &self,
         records: &Records,
@@ -151,12 +158,14 @@ impl Index {
         kinds: &[&str],
         read: impl FnOnce(&Sources<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Status> {
-        // The long wait is outside the lock.
+        // Do the potentially long wait before taking the lock.
         self.reach(needed(&raft.records(), kinds)).await?;
+
         let mut live = Arc::clone(&self.live).lock_owned().await;
         let (records, raft, archived) = (raft.records(), raft.clone(), Arc::clone(&self.archived));
         let needed = needed(&records, kinds);
         self.reach(needed).await?;
+
         blocking(move || {
             let written =
                 live.applied.and_then(|after| raft.written(after, records.applied(), usize::MAX));
@@ -171,13 +180,13 @@ impl Index {
     }
 }
 
-/// The position that the index must have reached to know all records of these kinds.
+/// Returns the position that the index must have reached to contain all records of these kinds.
 pub(crate) fn needed(records: &Records, kinds: &[&str]) -> u64 {
     let head = records.head();
     if head.kinds.iter().any(|kind| kinds.contains(&kind.as_str())) { head.needed } else { 0 }
 }
 
-/// Runs work that may wait for the disk.
+/// Runs work that may block on the disk on a separate thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

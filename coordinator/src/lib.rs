@@ -1,10 +1,11 @@
-//! The coordinator: Raft, its log on disk, the gRPC services, and the loop of the leader.
+//! The coordinator: Raft and its on-disk log, the gRPC services, and the leader loop.
 //!
-//! Decisions are taken in `coordinator-core`. This crate gives it one input at a time, commits what it writes,
-//! and then carries out the effects.
+//! Decisions are made in `coordinator-core`. This crate feeds the core one input at a time, commits
+//! the resulting writes, and then executes the effects.
 //!
-//! Commands are linearizable: a leader answers only after a majority has confirmed it, and remembers results and refusals by
-//! request id. Every coordinator remembers the latest changes, so a watch continues under a new leader.
+//! Commands are linearizable: the leader responds only after a majority has confirmed its
+//! leadership, and remembers results and refusals by request id. Every coordinator keeps the latest
+//! changes, so a watch can continue under a new leader.
 
 #![forbid(unsafe_code)]
 
@@ -29,6 +30,7 @@ mod rpc;
 pub mod task_handlers;
 mod token_file;
 
+pub use archive::FillArchiveError;
 pub use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 pub use coordinator_error::CoordinatorError;
 pub use leader::commands::Validate;
@@ -37,6 +39,6 @@ pub use leader::tasks::finish_publishing;
 pub use moving::rewrite_objects;
 pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
-    StartError, StopReason, check_format, unpack_records,
+    StartError, StopReason, UnpackError, check_format, unpack_records,
 };
 pub use token_file::{former_token_file, replace_token};

@@ -1,5 +1,5 @@
-//! The newest log lines of every job, in memory. Workers write older ones to the object store, and
-//! `log_history` reads both.
+//! Keeps an in-memory *window* of each job's most recent log lines. Workers write older lines to
+//! the object store, and `log_history` reads from both.
 //!
 //! Log lines are never in the Raft log. A line that a worker sends twice is kept once.
 
@@ -18,20 +18,18 @@ use api::protocol::session::LogLine;
 use api::{Generation, Name, Rank, TaskId};
 use tokio::sync::watch;
 
-/// Largest size of the lines of one job.
 const JOB_BYTES_MAX: usize = 4 << 20;
-/// Largest size of the lines of all jobs.
 const TOTAL_BYTES_MAX: usize = 64 << 20;
-/// Largest number of jobs. Those without new lines for the longest time are dropped first.
+/// The least recently used jobs are evicted first.
 const JOBS_MAX: usize = 1024;
-/// Largest number of tasks per job whose last line is remembered, to recognise repeated lines.
+/// Limits the tasks per job whose sequence number is tracked to detect duplicate lines.
 const TASKS_MAX: usize = 4096;
-/// Size of a line besides its text.
+/// The size of a line, excluding its text.
 const LINE_OVERHEAD: usize = size_of::<WindowLine>();
-/// Largest number of lines that are copied at once under the lock.
+/// Limits how many lines are copied while the lock is held.
 const BATCH_MAX: usize = 256;
 
-/// A line and its task.
+/// A log line, with the generation and rank that printed it.
 #[derive(Clone, Debug)]
 pub(crate) struct WindowLine {
     pub(crate) generation: Generation,
@@ -42,7 +40,7 @@ pub(crate) struct WindowLine {
 #[derive(Default)]
 struct JobWindow {
     lines: VecDeque<WindowLine>,
-    /// Number of `lines[0]`, in order of arrival.
+    /// The position of `lines[0]` among all lines received for the job.
     first: u64,
     bytes: usize,
     next_sequence: BTreeMap<(Generation, Rank), u64>,
@@ -68,6 +66,7 @@ impl JobWindow {
             self.lines.push_back(WindowLine { generation, rank, line });
         }
         self.next_sequence.insert(key, next);
+
         while self.next_sequence.len() > TASKS_MAX {
             self.next_sequence.pop_first();
         }
@@ -77,6 +76,7 @@ impl JobWindow {
             self.bytes -= dropped.line.text.len() + LINE_OVERHEAD;
             self.first += 1;
         }
+
         self.changed.send_replace(self.end());
     }
 }
@@ -110,12 +110,12 @@ impl State {
 /// The newest lines of all jobs.
 #[derive(Default)]
 pub(crate) struct LogWindow {
-    /// The state is always valid, also after a panic.
+    /// Stays valid even if a thread panics while holding the lock.
     state: Mutex<State>,
 }
 
 impl LogWindow {
-    /// Adds lines of a task.
+    /// Appends a task's lines, skipping duplicates.
     pub(crate) fn push(&self, task: &TaskId, lines: Vec<LogLine>) {
         let mut state = lock(&self.state);
         let window = state.window(&task.workload);
@@ -126,7 +126,7 @@ impl LogWindow {
         state.drop_oldest_windows();
     }
 
-    /// All lines of a job in order of arrival, and a reader for the lines after them.
+    /// Returns a job's buffered lines in arrival order, and a reader for the lines that follow.
     pub(crate) fn snapshot(self: &Arc<Self>, job: &Name) -> (Vec<WindowLine>, LogReader) {
         let mut state = lock(&self.state);
         let window = state.window(job);
@@ -137,7 +137,7 @@ impl LogWindow {
     }
 }
 
-/// The position of a client in the lines of a job.
+/// A client's position in a job's window.
 pub(crate) struct LogReader {
     window: Arc<LogWindow>,
     job: Name,
@@ -146,8 +146,8 @@ pub(crate) struct LogReader {
 }
 
 impl LogReader {
-    /// The next lines in order of arrival; empty if there are none yet. A slow reader misses lines that were
-    /// dropped, which shows in their numbers.
+    /// Returns the next lines in arrival order, without waiting. A slow reader misses dropped
+    /// lines, which shows as a jump in sequence numbers.
     pub(crate) fn read(&mut self) -> Vec<WindowLine> {
         self.changed.mark_unchanged();
         let mut state = lock(&self.window.state);
@@ -157,6 +157,7 @@ impl LogReader {
             self.changed = window.changed.subscribe();
             self.cursor = 0;
         }
+
         let skip = self.cursor.saturating_sub(window.first);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX).min(window.lines.len());
         let lines: Vec<_> = window.lines.range(skip..).take(BATCH_MAX).cloned().collect();
@@ -195,9 +196,11 @@ mod tests {
         let window = Arc::new(LogWindow::default());
         let task = task("a", 0);
         window.push(&task, vec![line(0, "x"), line(1, "y")]);
+
         let (lines, mut reader) = window.snapshot(&task.workload);
         assert_eq!(sequences(&lines), [0, 1]);
         assert!(reader.read().is_empty());
+
         window.push(&task, vec![line(1, "y"), line(2, "z")]);
         assert_eq!(sequences(&reader.read()), [2]);
         assert!(reader.read().is_empty());
@@ -208,14 +211,17 @@ mod tests {
         let window = Arc::new(LogWindow::default());
         let text = "x".repeat(8 << 10);
         let lines = |count: u64| (0..count).map(|n| line(n, &text)).collect::<Vec<_>>();
+
         window.push(&task("loud", 0), lines(1_000));
         let kept = lock(&window.state).jobs.values().map(|job| job.bytes).sum::<usize>();
         assert!(kept <= JOB_BYTES_MAX && kept > JOB_BYTES_MAX / 2, "{kept}");
         let (kept, _) = window.snapshot(&"loud".parse().expect("a name"));
         assert_eq!(kept.last().map(|entry| entry.line.sequence), Some(999));
+
         for number in 0..40 {
             window.push(&task(&format!("job-{number}"), 0), lines(300));
         }
+
         let state = lock(&window.state);
         let total: usize = state.jobs.values().map(|job| job.bytes).sum();
         assert_eq!(total, state.bytes);

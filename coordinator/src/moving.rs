@@ -1,5 +1,7 @@
-//! Notices that the store has moved, and changes the objects that name the former one. `coordinator_core::moved` has the rules
-//! for the records.
+//! Detects that the store has moved to a new URI, and rewrites the objects that refer to the
+//! previous one. The rules for records are in `coordinator_core::moved`.
+//!
+//! A cluster recognizes a copy of its store by a *marker* object that it writes there.
 
 use std::time::Duration;
 
@@ -14,12 +16,11 @@ use crate::leader::attempts::{AttemptError, in_time};
 use crate::leader::shared_store::mount::is_unmounted;
 use crate::leader::shared_store::ownership::is_shared;
 
-/// Longest request for the mark.
 const STORE_WAIT: Duration = Duration::from_secs(30);
-/// Pause after the mark could not be written.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// What a new leader commits first, so that the records name its `store`, which is at `uri`. `over` ends with its term.
+/// Returns the transactions that a new leader must commit first, so that the records refer to
+/// `store`, located at `uri`.
 pub(crate) async fn follow(
     records: &Records,
     base: Base,
@@ -32,6 +33,7 @@ pub(crate) async fn follow(
             (!writes.is_empty()).then(|| Transaction { writes, ..Transaction::default() }),
         )
     };
+
     let Some(moved) = Move::between(&base.uri, uri) else {
         let ownership = Ownership::of(records).filter(|own| own.store_uri == uri);
         let marking =
@@ -39,9 +41,11 @@ pub(crate) async fn follow(
         tokio::spawn(over.clone().run_until_cancelled_owned(marking));
         return Ok(closing());
     };
+
     let Move { from, to } = &moved;
     match in_time(STORE_WAIT, store.size(&base.mark_key())).await {
-        // A move there and back would also change the addresses of users' data that are at the wrong place.
+        // Leave the URIs alone. Moving there and back would also rewrite the URIs of user data
+        // stored at the mistaken location.
         Err(AttemptError::Store(error)) if error.is_not_found() => {
             warn!(
                 "the store `{to}` is no copy of this cluster's store `{from}`, so records still name that, and it is closed \
@@ -52,25 +56,29 @@ pub(crate) async fn follow(
         }
         found => found?,
     };
+
     rewrite_objects(&moved, records, store, || Ok(store.clone())).await?;
     warn!(
         "the store has moved from `{from}` to `{to}`: records name the new one, and the former is closed to all projects"
     );
+
     let (former, new) = (files_key(from), files_key(to));
     if former != new {
         warn!(
             "the files of the projects were in `{former}/` of the store, and are now expected in `{new}/`: copy them there"
         );
     }
+
     let steps = moved::follow(records, &moved);
     steps.warnings.iter().for_each(|warning| warn!("{warning}"));
     Ok(steps.transactions)
 }
 
-/// Writes the mark, if the store lacks it. No term waits for it, because a leader needs no store to decide. Its content is new
-/// each time, so backups can tell that the store has been empty.
+/// Writes the cluster's marker if the store lacks it. The term does not wait for this, because
+/// decisions need no store. Each new marker has fresh content, so backups can detect that the store
+/// was emptied.
 async fn mark(store: Store, key: String, mount_point: Option<String>) {
-    // With a mark in the empty mount point, the workers on this host would write their results there.
+    // A marker in the empty mount point would make this host's workers write their results there.
     if let Some(point) = mount_point.filter(|point| is_unmounted(&store, point))
         && store.size(&key).await.is_err()
     {
@@ -80,6 +88,7 @@ async fn mark(store: Store, key: String, mount_point: Option<String>) {
         );
         return;
     }
+
     loop {
         let write = async {
             store.check_key().await?;
@@ -94,10 +103,11 @@ async fn mark(store: Store, key: String, mount_point: Option<String>) {
     }
 }
 
-/// Changes this cluster's objects in the new `store` that name the former one. `with_key` opens it for reading, if that is needed.
+/// Updates this cluster's objects in the new `store` that refer to the previous store.
+/// `open_with_key` is called only if objects must be read.
 ///
 /// # Errors
-/// If the store fails. It is harmless to repeat.
+/// Fails if a store request fails. Retrying is safe.
 pub async fn rewrite_objects(
     moved: &Move,
     records: &Records,
@@ -105,12 +115,14 @@ pub async fn rewrite_objects(
     with_key: impl FnOnce() -> Result<Store, StoreError>,
 ) -> Result<(), StoreError> {
     let has = |key: &str, at: usize, name: &str| key.split('/').nth(at) == Some(name);
-    // A cached result names its files. The steps run once more instead.
+
+    // Cached pipeline results contain file URIs. Delete them, so that their steps run again.
     let all = store.list("pipelines").await?.into_iter().map(|object| object.key);
     let ownership = Ownership::of(records);
     let is_own = |key: &str| ownership.as_ref().is_none_or(|own| own.may_delete(key));
     store.delete_all(all.filter(|key| has(key, 2, "cache") && is_own(key)).collect()).await?;
-    // An asynchronous request that has not ended knows where its result goes.
+
+    // Unfinished asynchronous requests contain the URI for their result.
     let folder = match crate::journal::name(records) {
         Some(name) => store::keys::queues(&name),
         None if is_shared(store, ownership.as_ref()).await? => return Ok(()),
@@ -121,6 +133,7 @@ pub async fn rewrite_objects(
     if open.is_empty() {
         return Ok(());
     }
+
     let (store, mover) = (with_key()?, moved.mover());
     for object in open {
         if let Some(json) = mover.document(&store.get(&object.key).await?) {

@@ -1,5 +1,5 @@
-//! The numbers of a coordinator for Prometheus. Only the leader shows those of the whole cluster, so that sums over
-//! all coordinators are right.
+//! Collects a coordinator's Prometheus metrics. Only the leader reports cluster-wide metrics, so
+//! that sums over all coordinators are correct.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::index::Index;
 use crate::leader::leadership::Leaderships;
 use crate::raft_node::RaftHandle;
 
-/// What takes longer is left out, so that the state of Raft is seen even then.
+/// Slower metrics are omitted, so that the Raft metrics are always served.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
-/// Where the numbers come from.
+/// Gathers the metrics for one scrape.
 #[derive(Clone)]
 pub(crate) struct Numbers {
     pub(crate) raft: RaftHandle,
@@ -41,8 +41,10 @@ impl Numbers {
         ] {
             page.gauge(&format!("cohort_raft_{name}"), help).add(&[], value);
         }
+
         let Some(leadership) = self.leaderships.borrow().clone() else { return page };
         add_backups(&backup::all(&self.raft.records()), &mut page);
+
         let (workers, all, counts) = tokio::join!(
             timeout(ANSWER_WAIT, leadership.workers(false)),
             timeout(ANSWER_WAIT, leadership.workers(true)),
@@ -57,6 +59,7 @@ impl Numbers {
         if let Ok(Ok(counts)) = counts {
             add_workloads(counts, &mut page);
         }
+
         page
     }
 }
@@ -68,6 +71,7 @@ fn add_workers(workers: &[WorkerView], page: &mut Exposition) {
         let count = workers.iter().filter(|worker| worker.state == state).count();
         by_state.add(&[("state", &state.to_string())], count);
     }
+
     let sum = |of: fn(&WorkerView) -> u32| workers.iter().map(|it| u64::from(of(it))).sum::<u64>();
     let free =
         |it: &WorkerView| if it.state == Attached { it.slots.saturating_sub(it.used) } else { 0 };
@@ -80,6 +84,7 @@ fn add_lost(all: &[WorkerView], page: &mut Exposition) {
     let lost = Vec::from_iter(all.iter().filter(|it| it.state == WorkerState::Lost));
     page.gauge("cohort_workers_lost", "Workers that have stopped answering without notice.")
         .add(&[], lost.len());
+
     let mut seen = page.gauge(
         "cohort_lost_worker_last_seen_seconds",
         "When a lost worker last answered, as Unix time.",
@@ -97,6 +102,7 @@ fn add_backups(schedules: &[RecordOf<BackupSchedule>], page: &mut Exposition) {
             family.add(&[("schedule", &schedule.id)], value(schedule));
         }
     };
+
     add("cohort_backup_failed", "1 if the last attempt has failed.", |it| {
         it.status.failure.is_some().into()
     });
@@ -116,6 +122,7 @@ fn add_workloads(counts: Vec<(&str, String, u64)>, page: &mut Exposition) {
     let counts: BTreeMap<_, _> =
         counts.into_iter().map(|(kind, state, n)| ((kind, state), n)).collect();
     let count = |kind, phase: Phase| counts.get(&(kind, phase.to_string())).copied().unwrap_or(0);
+
     let mut workloads = page.gauge("cohort_workloads", "Workloads by kind and state.");
     for kind in Spec::KINDS {
         for phase in [Queued, Starting, Running, Stopping, Stopped, Succeeded, Failed] {
@@ -123,6 +130,7 @@ fn add_workloads(counts: Vec<(&str, String, u64)>, page: &mut Exposition) {
                 .add(&[("kind", noun(kind)), ("state", &phase.to_string())], count(kind, phase));
         }
     }
+
     let queued: u64 = Spec::KINDS.into_iter().map(|kind| count(kind, Queued)).sum();
     page.gauge("cohort_queue_length", "Workloads that wait for slots.").add(&[], queued);
 }

@@ -1,4 +1,5 @@
-//! Tells the queues of asynchronous endpoints what the records say, and passes on what they report.
+//! Connects the request queues of asynchronous endpoints (the `queue` crate) to the coordinator.
+//! Queues read their endpoints from the records, and report demand and metrics to the leader.
 
 mod backlog;
 pub(crate) mod reporters;
@@ -26,10 +27,10 @@ use crate::leader::leadership::{LeaderInput, Leadership};
 use crate::raft_node::RaftHandle;
 use crate::task_handlers::TaskHandlers;
 
-/// A word in the record of every endpoint that has a queue.
+/// A JSON key that appears in the record of every endpoint with a queue.
 const ASYNCHRONOUS: &str = "\"asynchronous\"";
 
-/// What the queues need on this coordinator.
+/// Runs the endpoint queues on this coordinator.
 #[derive(Clone)]
 pub(crate) struct Queues {
     storage: Storage,
@@ -48,12 +49,13 @@ impl Queues {
         View { raft, store_uri: self.config.store_uri() }
     }
 
-    /// The routes for callers.
+    /// Returns the HTTP routes for asynchronous requests.
     pub(crate) fn routes(&self, raft: watch::Receiver<RaftHandle>) -> axum::Router {
         queue::routes(Arc::new(self.view(raft)), self.storage.clone())
     }
 
-    /// Restores the zeros that former leaders have held; see `backlog.rs`.
+    /// Restores the idle-queue metrics that previous leaders buffered but never stored. See
+    /// `backlog.rs`.
     pub(crate) fn restore(
         &self,
         raft: RaftHandle,
@@ -64,16 +66,18 @@ impl Queues {
         Box::pin(async move {
             let Some(all) = view.folder() else { return };
             let (journal, over, store) = (&*leadership.journal, &leadership.over, &store);
+
             let mut restores = Vec::new();
             for endpoint in view.asynchronous() {
                 let queue = storage.queue(endpoint.folder(&all));
                 let what = format!("restore the metrics of the idle queue of `{}`", endpoint.name);
                 restores.push(async move {
                     let attempt = || backlog::restore(journal, store, &endpoint, &queue);
-                    // The reason is logged.
+                    // `retry` logs the error.
                     let _ = retry(&what, over, attempt).await;
                 });
             }
+
             join_all(restores).await;
         })
     }
@@ -84,15 +88,18 @@ impl Queues {
         let term = Arc::new(Term { view, leadership, handlers, idle: backlog::Idle::default() });
         let (tls, drain) = (self.config.tls.clone(), self.config.serve.drain_timeout.0);
         let storage = self.storage.clone();
+
         tokio::spawn(over.run_until_cancelled_owned(async move {
-            // `restore` is done by then. If the store is slow, requests do not wait for it.
+            // Once the journal is replayed, `restore_idle_metrics` has finished too. If the store
+            // is slow, requests go ahead without it.
             let _ = term.leadership.journal.replayed().await;
             queue::lead(term, storage, tls, drain).await;
         }));
     }
 }
 
-/// The key of the folder from which the replicas of a workload take their requests, if its endpoint is asynchronous.
+/// Returns the store folder from which a workload's replicas take requests, if its endpoint is
+/// asynchronous.
 pub(crate) fn folder_of(raft: RaftHandle, workload: &api::Name) -> Option<String> {
     let view = View { raft: watch::channel(raft).1, store_uri: String::new() };
     let records = view.records();
@@ -103,6 +110,7 @@ pub(crate) fn folder_of(raft: RaftHandle, workload: &api::Name) -> Option<String
     Some(view.endpoint_of(&records, record)?.folder(&view.folder()?))
 }
 
+/// Looks up endpoints in the latest records.
 struct View {
     raft: watch::Receiver<RaftHandle>,
     store_uri: String,
@@ -125,6 +133,7 @@ impl View {
         let settings = routes.iter().find_map(|variant| variant.spec.serving.asynchronous.clone());
         let settings =
             settings.map(|it| queue::filled(it, &self.store_uri, record.project(), &record.name));
+
         let variant = |Variant { spec, workload, .. }: &Variant| {
             let found = find(records, KIND_REPLICAS, workload.as_str()).ok();
             let found = found.and_then(|key| records.get_live(KIND_REPLICAS, &key.id));
@@ -136,6 +145,7 @@ impl View {
             let found = found.filter(|it| is_own(it) && !it.status.phase.is_terminal());
             let replicas =
                 found.iter().flat_map(|it| it.status.replicas.values()).copied().collect();
+
             queue::Variant {
                 workload: workload.clone(),
                 id: found.map(|it| it.id),
@@ -143,6 +153,7 @@ impl View {
                 replicas,
             }
         };
+
         let alive = routes.iter().filter(|variant| variant.state != VariantState::Failed);
         (record.desired == Desired::Running).then(|| Endpoint {
             name: record.name.clone(),
@@ -172,17 +183,20 @@ impl Cluster for View {
         };
         let record =
             record.map_err(|error| format!("the record of `{name}` cannot be read: {error}"))?;
+
         let endpoint = record.and_then(|record| self.endpoint_of(&records, record));
         Ok(Known { version: records.applied(), endpoint })
     }
 }
 
-/// The records of a kind in whose JSON a word occurs. It is asked often, and few have it.
+/// Parses the records of one kind whose JSON contains `needle`. This is called often and few
+/// records match, so the text search saves most of the parsing.
 fn with_word<T: DeserializeOwned>(records: &Records, kind: &str, word: &str) -> Vec<T> {
     let all = records.live(kind, "").filter(|(_, found)| contains(&found.json, word));
     all.filter_map(|(_, found)| serde_json::from_slice(&found.json).ok()).collect()
 }
 
+/// The queues' interface to the leader during one term.
 struct Term {
     view: View,
     leadership: Leadership,
@@ -202,7 +216,7 @@ impl Cluster for Term {
 
 impl Leader for Term {
     fn name_folder(&self) -> BoxFuture<'_, ()> {
-        // It is asked again if this fails.
+        // The caller retries if this fails.
         Box::pin(async { drop(self.leadership.name_journal().await) })
     }
 
@@ -222,7 +236,8 @@ impl Leader for Term {
             source: format!("queue {}", endpoint.name),
             demands: demands.collect(),
         };
-        // It fails only when the term has ended.
+
+        // Sending fails only if the term has ended.
         Box::pin(async { drop(self.leadership.inputs.send(LeaderInput::Core(input)).await) })
     }
 
@@ -240,6 +255,7 @@ impl Leader for Term {
                 }
                 _ => None,
             };
+
         with_word(&self.view.records(), Trigger::NAME, "\"topic\"")
             .into_iter()
             .filter_map(subscriber)
@@ -255,6 +271,7 @@ impl Leader for Term {
         let rules = coordinator_core::kinds::team::webhooks::rules(&self.view.records());
         let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body, rules };
         let task = DELIVER.task("", &delivery);
+
         Box::pin(async move {
             self.handlers
                 .run(task.work, task.input, None)

@@ -1,4 +1,4 @@
-//! Tells the operator whether this coordinator is ready, or what it waits for.
+//! Logs whether this coordinator is ready, or what it is waiting for.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tracing::info;
 
 use crate::raft_node::RaftStatus;
 
-/// An ordinary election ends within this time, and needs no message.
+/// A normal election finishes within this time, so a shorter wait is not logged.
 const ELECTION_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// Logs a line whenever the coordinator gets a leader, or has been without one for a while. Ends with the Raft node.

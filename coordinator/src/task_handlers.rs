@@ -1,4 +1,5 @@
-//! The handlers of the leader's tasks. Those that need a front or the client are added by the program.
+//! The registry of handlers for the leader's background tasks. The `cluster` binary adds the
+//! handlers that need a frontend or the client.
 
 mod leftovers;
 mod objects;
@@ -29,29 +30,29 @@ type Handler =
 /// Runs a heavy task in a child process.
 pub type Spawn = Arc<dyn Fn(Offload) -> BoxFuture<'static, Outcome> + Send + Sync>;
 
-/// What a process can do, by the types of the tasks.
+/// The handlers available in this process, by task type.
 #[derive(Clone, Default)]
 pub struct TaskHandlers {
     all: BTreeMap<&'static str, Handler>,
-    /// Absent: it has no heavy tasks run.
+    /// `None` if this process does not offload heavy tasks.
     pub(crate) heavy: Option<Heavy>,
-    /// The address of the store.
+    /// The URI of the object store.
     pub(crate) store: String,
-    /// The paths of the cluster on this host.
+    /// The cluster's own paths on this host, which a project's tasks must not access.
     secrets: Vec<PathBuf>,
 }
 
-/// How a coordinator has heavy tasks run.
+/// The settings for running heavy tasks outside the coordinator's process.
 #[derive(Clone)]
 pub(crate) struct Heavy {
     pub(crate) spawn: Spawn,
     pub(crate) memory: ByteSize,
-    /// Only programs on its host reach its HTTP port.
+    /// Whether the coordinator's HTTP port is reachable only from its own host.
     pub(crate) is_http_local: bool,
 }
 
 impl TaskHandlers {
-    /// The handlers of this crate.
+    /// Registers the handlers defined in this crate.
     pub fn new(config: &ClusterConfig, keys: &SigningKeys, spawn: Spawn) -> Self {
         let store = config.store_section();
         let heavy = Heavy {
@@ -63,6 +64,7 @@ impl TaskHandlers {
         secrets.extend(store.uri.strip_prefix("file://").map(PathBuf::from));
         let mut handlers =
             Self { heavy: Some(heavy), store: store.uri.clone(), secrets, ..Self::default() };
+
         pipeline::add(&mut handlers, &store, keys);
         handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
             Ok(sampler::propose(&search, count as usize))
@@ -70,7 +72,9 @@ impl TaskHandlers {
         handlers.add(&CAPTURE, &store, async |store: StoreSection, captured| {
             window::capture(&store, captured).await.map_err(of_store)
         });
-        // A trigger repeats these itself, and shows their errors meanwhile.
+
+        // Errors are final here, because a trigger does its own retries and shows the error
+        // meanwhile.
         handlers.add(&LOOK, &store, async |store: StoreSection, look| {
             objects::look(&store, look).await.map_err(TaskError::lasting)
         });
@@ -80,10 +84,12 @@ impl TaskHandlers {
         handlers.add(&DELIVER, keys, async |keys: SigningKeys, delivery| {
             webhook::deliver(&keys, delivery).await.map_err(TaskError::lasting)
         });
+
         handlers
     }
 
-    /// Adds the handler for a type of tasks. It gets a copy of `context`, and may block its thread.
+    /// Registers the handler for a task type. The handler gets a clone of `context`, and may block
+    /// its thread.
     pub fn add<C, In, Out, F>(
         &mut self,
         work: &'static TaskType<In, Out>,
@@ -101,12 +107,13 @@ impl TaskHandlers {
         self.all.insert(work.work, untyped);
     }
 
-    /// What the tasks of a project may use on this host. It blocks.
+    /// Returns what a project's tasks may access on this host. Does blocking I/O.
     pub(crate) fn reach(&self, tenant: &Tenant) -> Reach {
         store::reach::of(tenant, &self.store, &self.secrets)
     }
 
-    /// Runs a task in this process, on a thread of its own. `confinement`: absent while roles are off.
+    /// Runs a task in this process, on its own thread. `confinement` is `None` if roles are
+    /// disabled.
     pub async fn run(
         &self,
         work: &str,
@@ -119,7 +126,7 @@ impl TaskHandlers {
     }
 }
 
-/// The error of a task that cannot use the store.
+/// Converts a store error, preserving whether it can be retried.
 pub fn of_store(error: StoreError) -> TaskError {
-    TaskError { message: error.to_string(), is_temporary: error.is_retryable() }
+    TaskError { message: error.to_string(), is_temporary: error.is_retryable(), code: None }
 }

@@ -3,16 +3,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-target=${CARGO_TARGET_DIR:-target}
-cluster=$target/debug/cluster
-cat <<TEXT
-Building $cluster with the development profile. It is ready soonest, and the arithmetic of training is optimised.
-The coordinator and the servers are not. For real work and for measurements, build $target/release/cluster:
-  cargo build --release --locked
-
-TEXT
-# A first build is quicker if it keeps nothing for the next edit.
-CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --locked
+bash examples/build.sh
+cluster=${CARGO_TARGET_DIR:-target}/debug/cluster
 
 run=$(mktemp -d "${TMPDIR:-/tmp}/cohort-digits.XXXXXX")
 "$cluster" submit --local --dir "$run" examples/digits/job.toml

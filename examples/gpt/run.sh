@@ -7,9 +7,7 @@ example=$(realpath "$(dirname "$0")")
 
 if [ $# = 0 ]; then
     cd "$example/../.."
-    echo "Building with the development profile. For real work and for measurements, use: cargo build --release --locked"
-    # A first build is quicker if it keeps nothing for the next edit.
-    CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --locked
+    bash examples/build.sh
 fi
 cluster=$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/cluster}")
 

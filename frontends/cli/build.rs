@@ -1,4 +1,5 @@
-//! Lists the Python files for `main.rs`. Finds the commit that `cluster --version` names, and passes the text as `COHORT_VERSION`.
+//! Build script: lists the Python files that `main.rs` embeds, and sets `COHORT_VERSION` to the
+//! version and commit that `cluster --version` prints.
 
 #[path = "../../python/sources.rs"]
 mod sources;
@@ -12,11 +13,13 @@ fn main() -> io::Result<()> {
     let given = env::var("COHORT_COMMIT").ok().filter(|commit| !commit.is_empty());
     let origin = match given.or_else(packaged_commit) {
         Some(commit) => commit.chars().take(12).collect(),
-        // Naming the commit would compile the program again after each commit, and an old name would mislead.
+        // Embedding the commit would rebuild the binary after every commit, and a stale hash would
+        // mislead.
         None if env::var("PROFILE").as_deref() == Ok("debug") => "debug build".to_owned(),
         None => checked_out_commit().unwrap_or_else(|| "unknown commit".to_owned()),
     };
     println!("cargo:rustc-env=COHORT_VERSION={} ({origin})", env!("CARGO_PKG_VERSION"));
+
     println!("cargo:rerun-if-changed=../../python/cohort");
     let entry = |(name, path)| {
         format!(
@@ -24,29 +27,32 @@ fn main() -> io::Result<()> {
         )
     };
     let entries: String = sources::list(Path::new("../.."))?.into_iter().map(entry).collect();
+
     let out = env::var_os("OUT_DIR").unwrap_or_default();
     fs::write(Path::new(&out).join("python.rs"), format!("&[\n{entries}]"))
 }
 
-/// The commit that `cargo package` has recorded.
+/// Returns the commit that `cargo package` recorded.
 fn packaged_commit() -> Option<String> {
     let text = fs::read_to_string(".cargo_vcs_info.json").ok()?;
     Some(text.split('"').skip_while(|word| *word != "sha1").nth(2)?.to_owned())
 }
 
-/// The commit of a checkout. `cargo install --git` also builds in one.
+/// Returns the commit of the Git checkout. `cargo install --git` also builds in a checkout.
 fn checked_out_commit() -> Option<String> {
     // The sources may have been unpacked inside of another repository.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
-    // The log of HEAD also changes if the branch has no file of its own, as after `git gc`.
+
+    // The reflog of HEAD changes even if the branch has no ref file, as after `git gc`.
     let branch = git(&["symbolic-ref", "HEAD"]);
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // Cargo takes a missing file as changed in every build.
+        // Cargo treats a missing file as changed in every build.
         if Path::new(&path).exists() {
             println!("cargo:rerun-if-changed={path}");
         }
     }
+
     git(&["rev-parse", "--short=12", "HEAD"])
 }
 

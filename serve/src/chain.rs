@@ -2,6 +2,7 @@
 
 mod handover;
 
+use api::exec::{ExecPlan, ModelPlans};
 use api::spec::model::{Chain, Member, TARGET_CONTAINER};
 use api::spec::serving::TARGET_MODEL;
 use axum::body::to_bytes;
@@ -42,12 +43,12 @@ impl Containers {
     /// Starts all at once. `exec`: for each, what `cluster exec` reads, or null for a built-in model.
     pub(crate) async fn start(
         chain: &Chain,
-        exec: Value,
+        exec: ModelPlans,
         around: &Around,
     ) -> Result<Self, ServeError> {
         let mut gpu = around.gpu;
         let started = chain.containers.iter().enumerate().map(|(index, member)| {
-            let exec = Some(exec[index].clone()).filter(Value::is_object);
+            let exec = exec.container(index).cloned().map(Box::new);
             // A GPU has one stream, so only one model can compute on it.
             let gpu = gpu.take_if(|_| exec.is_none());
             Named::start(member, exec, Around { gpu, ..around.clone() })
@@ -149,16 +150,17 @@ impl Containers {
 impl Named {
     async fn start(
         member: &Member,
-        exec: Option<Value>,
+        exec: Option<Box<ExecPlan>>,
         around: Around,
     ) -> Result<Self, ServeError> {
         let name = member.name.clone();
-        if let Some(note) = exec.as_ref().and_then(|exec| exec["note"].as_str()) {
+        if let Some(note) = exec.as_ref().and_then(|exec| exec.note.as_deref()) {
             eprintln!("[{name}] cluster: {note}");
         }
         let blame =
             move |error| ServeError::Container { name: name.clone(), error: Box::new(error) };
         let (failed, mut ended) = mpsc::channel(1);
+        let exec = exec.map(ModelPlans::Single);
         let own = Around { failed, ..around.clone() };
         let container = tokio::select! {
             biased;

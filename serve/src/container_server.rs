@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use api::exec::ModelPlans;
 use api::protocol::events::ModelFact;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -15,7 +16,6 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use gateway::{Intake, refuse};
-use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +49,7 @@ impl ContainerServer {
     /// Starts a model, and returns when it is ready. `failed` receives from `around`.
     pub(crate) async fn start(
         mut front: Front,
-        (fact, exec): (&ModelFact, Value),
+        (fact, exec): (&ModelFact, ModelPlans),
         around: Around,
         mut failed: mpsc::Receiver<ServeError>,
     ) -> Result<Self, ServeError> {

@@ -157,7 +157,7 @@ impl Dialect {
     }
 
     /// The image's status and body for a failure. 503 stays, so that a gateway tries another replica.
-    fn error(self, Failure { status, message }: &Failure) -> (StatusCode, Value) {
+    fn error(self, Failure { status, message, .. }: &Failure) -> (StatusCode, Value) {
         let (status, kind) = match *status {
             StatusCode::BAD_REQUEST if self.is_tgi => {
                 (StatusCode::UNPROCESSABLE_ENTITY, "validation")

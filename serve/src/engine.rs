@@ -11,6 +11,7 @@ use algorithms::{
     Adapter, GenerateInput, Part, Prompt, Request, RequestError, Response as Answer, Scored,
     Written,
 };
+use api::exec::ExecPlan;
 use api::lock;
 use api::protocol::events::ModelFact;
 use api::spec::command::PING_VARIABLE;
@@ -111,7 +112,8 @@ impl Job {
     async fn next(&mut self) -> Option<Vec<Piece>> {
         let event = if self.running == 0 { None } else { self.events.recv().await }?;
         let Event { at, text, is_end, stop, prompt_tokens, seed, .. } = event;
-        let mistake = event.mistake.map(|it| Refusal::Mistake { at, error: RequestError(it) });
+        let mistake =
+            event.mistake.map(|it| Refusal::Mistake { at, error: classify_engine_error(it) });
         if let Some(refusal) = mistake.or(event.error.map(Refusal::Failed)) {
             self.running = 0;
             return Some(vec![Piece::Failed(refusal)]);
@@ -146,7 +148,7 @@ impl Engine {
     /// Starts it, and waits until it has loaded the model. `exec`: what `cluster exec` reads.
     pub(crate) async fn start(
         fact: &ModelFact,
-        exec: &Value,
+        exec: &ExecPlan,
         around: &Around,
     ) -> Result<Self, ServeError> {
         let mut variables =
@@ -271,11 +273,23 @@ impl Engine {
             return self.write(order, Map::new()).await;
         }
         let form = body.form.accepted_by(&header_text(&head.headers, header::ACCEPT));
-        let form =
-            form.map_err(|message| Failure { status: StatusCode::NOT_ACCEPTABLE, message })?;
+        let form = form.map_err(|message| Failure {
+            status: StatusCode::NOT_ACCEPTABLE,
+            message,
+            code: None,
+        })?;
         let texts = self.texts(&inputs, Map::new()).await?.into_iter().map(Answer::Text);
         let (content_type, body) = write_answers(form, &Vec::from_iter(texts));
         Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
+    }
+}
+
+/// Classifies an exception of the Python engine. vLLM's exceptions have no codes, so this looks for OpenAI's wording.
+fn classify_engine_error(message: String) -> RequestError {
+    if message.contains("maximum context length") {
+        RequestError::ContextLengthExceeded(message)
+    } else {
+        RequestError::Invalid(message)
     }
 }
 

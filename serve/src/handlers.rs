@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream as StdStream;
 use std::sync::Arc;
 
+use api::exec::ExecPlan;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
@@ -16,7 +17,7 @@ use gateway::{HeldBody, Intake};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -118,7 +119,7 @@ enum Hello {
 impl Handlers {
     /// Starts `count` processes, and waits until all have loaded the model.
     pub(crate) async fn start(
-        exec: &Value,
+        exec: &ExecPlan,
         count: usize,
         around: &Around,
     ) -> Result<Self, ServeError> {
@@ -209,7 +210,7 @@ impl Handlers {
 
 /// Starts a process with more variables, and returns the socket to it. `failed` is told why it has ended.
 pub(crate) fn spawn(
-    exec: &Value,
+    exec: &ExecPlan,
     number: usize,
     mut variables: Vec<(&'static str, String)>,
     failed: &mpsc::Sender<ServeError>,
@@ -219,14 +220,13 @@ pub(crate) fn spawn(
     // The process inherits it.
     fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))?;
     let mut exec = exec.clone();
-    if exec["module"]["name"] != python::hub::ENGINE {
-        exec["argv"] = json!(["python3", "-u", "-c", python::script("handler.py")]);
+    if exec.module_name() != Some(python::hub::ENGINE) {
+        exec.argv = ["python3", "-u", "-c", python::script("handler.py")].map(String::from).into();
     }
     // They must not share these folders.
-    for name in ["folder", "changes"] {
-        if let Some(folder) = exec["opt_ml"][name].as_str() {
-            exec["opt_ml"][name] = format!("{folder}/{number}").into();
-        }
+    if let Some(opt_ml) = &mut exec.opt_ml {
+        opt_ml.folder += &format!("/{number}");
+        opt_ml.changes += &format!("/{number}");
     }
     variables.push((SOCKET, theirs.as_raw_fd().to_string()));
     let wait = program::run(exec, variables, failed.clone());

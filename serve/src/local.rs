@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use api::config::StoreSection;
+use api::exec::ModelPlans;
 use api::protocol::events::ModelFact;
 use api::spec::serving::Serving;
 use cuda::Gpu;
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::container::Around;
@@ -31,7 +31,7 @@ impl ProgramServer {
     /// If the port is taken, or the model cannot be loaded.
     pub async fn start(
         ServerOptions { listen, section }: ServerOptions,
-        model: (&ModelFact, Value),
+        model: (&ModelFact, ModelPlans),
         store: StoreSection,
         gpu: Option<Gpu>,
     ) -> Result<Self, ServeError> {

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::exec::ExecPlan;
 use api::protocol::events::ModelFact;
 use api::shown;
 use axum::body::{Body, HttpBody};
@@ -21,7 +22,6 @@ use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use nix::sys::statvfs::statvfs;
-use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -55,13 +55,13 @@ impl Many {
     /// Starts the program that the models share. `exec`: what `cluster exec` reads.
     pub(crate) async fn start(
         (prefix, fact): (&str, &ModelFact),
-        exec: Value,
+        exec: ExecPlan,
         around: &Around,
     ) -> Result<Self, ServeError> {
         // A server sees it as `/opt/ml/models`.
-        let folder = exec["opt_ml"]["folder"].as_str().map(|own| Path::new(own).join("models"));
+        let folder = exec.opt_ml.as_ref().map(|opt_ml| Path::new(&opt_ml.folder).join("models"));
         // If the program has a user of its own, they are where it cannot write.
-        let folder = exec["models"].as_str().map(PathBuf::from).or(folder);
+        let folder = exec.models.clone().or(folder);
         let folder = folder.ok_or_else(|| ServeError::Program("it has no /opt/ml".into()))?;
         let (folder, free) = prepare(&folder).map_err(|error| {
             ServeError::Server(format!("cannot create {}: {error}", folder.display()))

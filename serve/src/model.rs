@@ -21,8 +21,6 @@ use crate::error::ServeError;
 const WEIGHTS_FILE: &str = "model.safetensors";
 /// The descriptor, from which the model is rebuilt.
 pub const DESCRIPTOR_FILE: &str = "model.json";
-/// Largest descriptor, which may hold a tokenizer.
-const DESCRIPTOR_BYTES_MAX: usize = 64 << 20;
 
 /// A model ready to answer.
 pub struct LoadedModel {
@@ -202,15 +200,5 @@ pub(crate) async fn load(
 pub fn read_descriptor(json: &[u8]) -> Result<ModelDescriptor, ServeError> {
     let malformed =
         |message: String| ServeError::Malformed { file: DESCRIPTOR_FILE.into(), message };
-    if store::is_encrypted(json) {
-        return Err(malformed(
-            "it is encrypted, as all models of a store with [store.encryption] are: name the \
-             registered model, not its files"
-                .into(),
-        ));
-    }
-    if json.len() > DESCRIPTOR_BYTES_MAX {
-        return Err(malformed(format!("{} bytes, too large", json.len())));
-    }
-    serde_json::from_slice(json).map_err(|error| malformed(error.to_string()))
+    store::parse_descriptor(json).map_err(|error| malformed(error.problem))
 }

@@ -6,9 +6,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
+use api::exec::ExecPlan;
 use api::protocol::events::ModelFact;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use serde_json::Value;
 use store::Store;
 use tokio::io::AsyncReadExt;
 
@@ -58,7 +58,7 @@ fn ask(socket: &mut UnixStream, images: &[&[f32]], probabilities: &mut [f32]) ->
 /// Starts it in a replica. `exec`: what `cluster exec` reads.
 pub(crate) async fn start(
     fact: &ModelFact,
-    exec: Value,
+    exec: ExecPlan,
     around: &Around,
 ) -> Result<BuiltIn, ServeError> {
     let (ours, theirs) = UnixStream::pair().map_err(unreachable)?;

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use api::exec::{ExecPlan, Replica};
 use api::lock;
 use api::spec::command::PING_VARIABLE;
 use axum::body::Body;
@@ -17,7 +18,7 @@ use axum::response::Response;
 use futures::future::BoxFuture;
 use gateway::{CONTAINER_HEADER, FAULT_HEADER, refuse};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
@@ -50,26 +51,26 @@ pub(crate) enum Program {
 }
 
 /// The number in a variable of a program. `exec`: what `cluster exec` reads.
-pub(crate) fn number(exec: &Value, name: &str) -> Option<u64> {
-    exec["environment"][name].as_str().map(str::to_owned).or(std::env::var(name).ok())?.parse().ok()
+pub(crate) fn number(exec: &ExecPlan, name: &str) -> Option<u64> {
+    exec.environment.get(name).cloned().or(std::env::var(name).ok())?.parse().ok()
 }
 
 /// Whether a program answers HTTP requests itself.
-pub(crate) fn is_server(exec: &Value) -> bool {
-    let is_ours = python::hub::is_module(exec["module"]["name"].as_str());
-    exec["container"].is_object() || (exec["argv"][0].is_string() && !is_ours)
+pub(crate) fn is_server(exec: &ExecPlan) -> bool {
+    let is_ours = python::hub::is_module(exec.module_name());
+    exec.container.is_some() || (!exec.argv.is_empty() && !is_ours)
 }
 
 impl Program {
     /// Starts it, and waits until it is ready. `exec`: what `cluster exec` reads.
-    pub(crate) async fn start(mut exec: Value, around: &Around) -> Result<Self, ServeError> {
+    pub(crate) async fn start(mut exec: ExecPlan, around: &Around) -> Result<Self, ServeError> {
         let unusable = |error: io::Error| ServeError::Server(format!("a pipe: {error}"));
         let (theirs, mut started) = pipe::pipe().map_err(unusable)?;
         // `cluster exec` inherits it.
         fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))
             .map_err(|error| unusable(error.into()))?;
         let is_server = is_server(&exec);
-        exec["replica"] = json!({ "pipe": theirs.as_raw_fd(), "is_server": is_server });
+        exec.replica = Some(Replica { pipe: theirs.as_raw_fd(), is_server });
         let seconds = number(&exec, PING_VARIABLE);
         let (tell_port, port) = oneshot::channel();
         // The time for the model, the image and the packages does not count.
@@ -181,10 +182,9 @@ pub(crate) async fn forward(proxy: &Proxy, mut head: Parts, body: Payload) -> Re
     }
 }
 
-/// Runs `cluster exec` until it ends, and says how. Besides its plan, `exec` can have an `environment`, a `label` for
-/// the lines of its output, and `is_standalone` if a user's command has started it.
+/// Runs `cluster exec` until it ends, and says how.
 pub(crate) fn run(
-    exec: Value,
+    exec: ExecPlan,
     variables: Vec<(&'static str, String)>,
     failed: mpsc::Sender<ServeError>,
 ) -> impl FnOnce() {
@@ -194,28 +194,27 @@ pub(crate) fn run(
                 return run_by_broker(&exec, variables);
             }
             // With a confinement, it sets them itself when it no longer has the rights of the worker.
-            let own = exec["environment"].as_object().filter(|_| exec["confinement"].is_null());
+            let own = exec.confinement.is_none().then_some(&exec.environment);
             let own = own.into_iter().flatten();
-            let own = own.filter_map(|(name, value)| Some((name, value.as_str()?)));
             let mut command = Command::new(std::env::current_exe()?);
             command.arg("exec").envs(own).envs(variables).stdin(Stdio::piped());
             // `cluster exec` adds the switches of telemetry.
             command.envs(api::outside::variables(|_| true));
             let (copying, copied) = std::sync::mpsc::channel::<()>();
             let mut out: Box<dyn Write + Send> = Box::new(io::stdout());
-            if exec["is_standalone"] == true {
+            if exec.is_standalone {
                 // The standard output is for the answer, and Ctrl-C for this process, which lets requests finish.
                 out = Box::new(io::stderr());
                 command.stdout(io::stderr()).process_group(0);
             }
-            if let Some(label) = exec["label"].as_str() {
+            if let Some(label) = exec.label.as_deref() {
                 command.stdout(labelled(label, out, copying.clone())?);
                 command.stderr(labelled(label, io::stderr(), copying.clone())?);
             }
             let mut child = command.spawn()?;
             drop((command, copying));
             if let Some(mut input) = child.stdin.take() {
-                input.write_all(exec.to_string().as_bytes())?;
+                input.write_all(&serde_json::to_vec(&exec)?)?;
             }
             let status = child.wait();
             let _ = copied.recv_timeout(LAST_LINES);
@@ -231,9 +230,9 @@ pub(crate) fn run(
 }
 
 /// The same in a confined replica, which has no right to start a program in its own view of the files.
-fn run_by_broker(exec: &Value, variables: Vec<(&'static str, String)>) -> io::Result<String> {
+fn run_by_broker(exec: &ExecPlan, variables: Vec<(&'static str, String)>) -> io::Result<String> {
     let (copying, copied) = std::sync::mpsc::channel::<()>();
-    let pipes = match exec["label"].as_str() {
+    let pipes = match exec.label.as_deref() {
         Some(label) => vec![
             labelled(label, io::stdout(), copying.clone())?,
             labelled(label, io::stderr(), copying.clone())?,
@@ -244,11 +243,11 @@ fn run_by_broker(exec: &Value, variables: Vec<(&'static str, String)>) -> io::Re
     if files.is_empty() {
         files.extend([io::stdout().as_raw_fd(), io::stderr().as_raw_fd()]);
     }
-    files.extend(exec["replica"]["pipe"].as_i64().map(|pipe| pipe as RawFd));
+    files.extend(exec.replica.as_ref().map(|replica| replica.pipe));
     let socket = variables.iter().find(|(name, _)| *name == SOCKET);
     files.extend(socket.and_then(|(_, number)| number.parse::<RawFd>().ok()));
     let variables = variables.into_iter().map(|(name, it)| (name.to_owned(), it)).collect();
-    let request = store::broker::Request::Start { exec: exec.clone(), variables };
+    let request = store::broker::Request::Start { exec: Box::new(exec.clone()), variables };
     let started = store::broker::ask(&request, &files)?;
     drop((pipes, copying));
     lock(&BROKERED).extend(started.value.as_u64().map(|id| id as u32));

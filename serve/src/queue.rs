@@ -213,7 +213,7 @@ impl Queue {
         });
         // The model is not harmed by a panic of its tokenizer.
         done.await.map_err(|error| {
-            let error = RequestError(format!("the request cannot be read: {error}"));
+            let error = RequestError::Invalid(format!("the request cannot be read: {error}"));
             Refusal::Mistake { at: 0, error }
         })
     }

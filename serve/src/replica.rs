@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use api::ExitClass;
 use api::config::{ServeSection, TlsSection};
+use api::exec::ModelPlans;
 use api::protocol::control::{Control, die_with_parent};
 use api::protocol::data_plane::DataPlane;
 use api::protocol::session::{Assignment, RankOrder, RankReport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::capture::{Capture, Writer};
@@ -87,7 +87,7 @@ pub fn run_replica() -> ExitCode {
 fn network_threads(order: &RankOrder) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     match order {
-        RankOrder::Assignment { assignment, exec: Some(Value::Object(_)), .. } if matches!(&**assignment, Assignment::Serve(serve) if serve.share.is_none()) => {
+        RankOrder::Assignment { assignment, exec: Some(ModelPlans::Single(_)), .. } if matches!(&**assignment, Assignment::Serve(serve) if serve.share.is_none()) => {
             cores.div_ceil(4)
         }
         _ => cores,

@@ -3,12 +3,12 @@
 
 use std::process::Command;
 
+use api::exec::ExecPlan;
 use api::protocol::events::ModelFact;
 use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use serde_json::Value;
 
 use crate::container::header_text;
 
@@ -24,10 +24,13 @@ pub(crate) fn is_served(fact: &ModelFact) -> bool {
 }
 
 /// Leaves Triton's real image in a plan if podman or docker have it or can pull it, and else the packages of our own server.
-pub(crate) async fn choose(exec: &mut Value) {
-    let name = exec["container"]["environment"][python::triton::REPLACED_VARIABLE].as_str();
-    let name = name.filter(|it| exec["container"]["image"]["name"] == *it);
-    let Some(name) = name.map(str::to_owned) else { return };
+pub(crate) async fn choose(exec: &mut ExecPlan) {
+    let Some(container) = &exec.container else { return };
+    let name = container.image.name.clone();
+    if container.environment.get(python::triton::REPLACED_VARIABLE) != Some(&name) {
+        return;
+    }
+
     let find = move || {
         let works = |words: &[&str]| {
             let ended = |tool| Command::new(tool).args(words).args(["--", &name]).output();
@@ -42,7 +45,11 @@ pub(crate) async fn choose(exec: &mut Value) {
         is_real
     };
     let is_real = tokio::task::spawn_blocking(find).await.unwrap_or_default();
-    exec[if is_real { "python" } else { "container" }] = Value::Null;
+    if is_real {
+        exec.python = None;
+    } else {
+        exec.container = None;
+    }
 }
 
 /// Middleware that translates the headers of a request and its answer.

@@ -3,14 +3,14 @@
 
 use std::convert::Infallible;
 
-use algorithms::{GenerateInput, Request, Response as Answer, Written};
+use algorithms::{GenerateInput, Request, RequestError, Response as Answer, Written};
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use gateway::{refuse, retry_later};
+use gateway::{OpenAiErrorCode, refuse, retry_later};
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -53,11 +53,12 @@ pub(crate) trait Reply: Send {
 pub(crate) struct Failure {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
+    pub(crate) code: Option<OpenAiErrorCode>,
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Self {
-        Self { status: StatusCode::BAD_REQUEST, message }
+        Self { status: StatusCode::BAD_REQUEST, message, code: None }
     }
 }
 
@@ -67,9 +68,9 @@ impl Failure {
         let (busy, broken) = (StatusCode::SERVICE_UNAVAILABLE, StatusCode::INTERNAL_SERVER_ERROR);
         let (status, message) = match refusal {
             Refusal::Mistake { at, error } if several => {
-                return format!("request {}: {error}", at + 1).into();
+                (StatusCode::BAD_REQUEST, format!("request {}: {error}", at + 1))
             }
-            Refusal::Mistake { error, .. } => return error.to_string().into(),
+            Refusal::Mistake { error, .. } => (StatusCode::BAD_REQUEST, error.to_string()),
             Refusal::Removed(message) => (StatusCode::NOT_FOUND, message.clone()),
             Refusal::Broken => {
                 (broken, "the model failed while it computed this request: the server ends".into())
@@ -91,13 +92,24 @@ impl Failure {
                 (busy, message)
             }
         };
-        Self { status, message }
+
+        let code = match refusal {
+            Refusal::Mistake { error: RequestError::ContextLengthExceeded(_), .. } => {
+                Some(OpenAiErrorCode::ContextLengthExceeded)
+            }
+            _ => None,
+        };
+        Self { status, message, code }
     }
 }
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let response = refuse(self.status, &self.message);
+        let mut response = refuse(self.status, &self.message);
+        if let Some(code) = self.code {
+            response.extensions_mut().insert(code);
+        }
+
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             retry_later(response)
         } else {

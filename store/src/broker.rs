@@ -14,6 +14,7 @@ use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use api::exec::ExecPlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -58,7 +59,7 @@ pub enum Request {
     /// Starts a program of a replica. The answer is its id, and a pipe that will say how it has ended.
     Start {
         /// What `cluster exec` reads.
-        exec: Value,
+        exec: Box<ExecPlan>,
         /// Its further variables.
         variables: Vec<(String, String)>,
     },

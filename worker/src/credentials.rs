@@ -1,4 +1,5 @@
-//! What a worker shows to the coordinators. It follows its files, so they can be replaced while tasks run.
+//! The credentials that a worker presents to the coordinators. They are reloaded from their files,
+//! so they can be replaced while tasks run.
 
 use std::path::PathBuf;
 
@@ -8,12 +9,12 @@ use api::protocol::connect::read_token;
 use api::protocol::tls::{Certificates, is_of_worker};
 use store::WorkerKey;
 
-/// The token or the key of this worker.
+/// This worker's cluster token, or its own key.
 pub(crate) struct Credentials {
     pub(crate) secret: Secret,
     token_file: PathBuf,
     tls: TlsSection,
-    /// The contents of the token's file and of the certificate's when they were last taken.
+    /// The contents of the token file and the certificate file when they were last loaded.
     taken: (Option<Secret>, Vec<u8>),
 }
 
@@ -32,20 +33,25 @@ impl Credentials {
         )
     }
 
-    /// Takes the files if they have changed and fit together. True: the worker must connect again to show them.
+    /// Reloads the files if they have changed and are consistent with each other. Returns `true` if
+    /// the worker must reconnect to present them.
     pub(crate) fn follow(&mut self) -> bool {
         let found = self.read();
-        let Some(secret) = found.0.clone().filter(|_| found != self.taken) else { return false };
+        let (current_secret, _) = &found;
+        let Some(secret) = current_secret.clone().filter(|_| found != self.taken) else { return false };
         let has_identity = WorkerKey::parse(secret.reveal()).is_some();
-        // The files are copied one after another.
+
+        // The files are replaced one at a time, so they may not match yet.
         let fits = |it: Certificates| {
             it.check().is_ok()
-                && it.certificate().is_some_and(|it| is_of_worker(&it)) == has_identity
+                && it.certificate().is_some_and(|certificate| is_of_worker(&certificate)) == has_identity
         };
         if self.tls.is_enabled() && !Certificates::load(&self.tls).is_ok_and(fits) {
             return false;
         }
-        let is_new = found.0 != self.taken.0;
+
+        let (loaded_secret, _) = &self.taken;
+        let is_new = current_secret != loaded_secret;
         if is_new {
             self.secret = secret;
         }

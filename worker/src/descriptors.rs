@@ -1,4 +1,4 @@
-//! Passes open files through a socket.
+//! Passes open file descriptors over a Unix socket.
 
 #![allow(unsafe_code, reason = "`nix` returns received descriptors as numbers")]
 
@@ -9,10 +9,11 @@ use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
-/// Most descriptors in one message of Linux. With less room, some could be opened and never closed.
+/// Linux's limit on descriptors per message. With a smaller buffer, some could be opened and never
+/// closed.
 const DESCRIPTORS_MAX: usize = 253;
 
-/// Sends one byte with these files.
+/// Sends one byte with these file descriptors attached.
 pub(crate) fn send(socket: &impl AsRawFd, files: &[RawFd]) -> io::Result<()> {
     let attached = Vec::from_iter((!files.is_empty()).then_some(ControlMessage::ScmRights(files)));
     let (byte, flags) = ([IoSlice::new(b"\0")], MsgFlags::MSG_NOSIGNAL);
@@ -24,7 +25,7 @@ pub(crate) fn send(socket: &impl AsRawFd, files: &[RawFd]) -> io::Result<()> {
     }
 }
 
-/// Reads some bytes. Returns their number, and the files that came with them.
+/// Reads into `buffer`. Returns the number of bytes read, and any attached files.
 pub(crate) fn receive(socket: &impl AsRawFd, chunk: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
     loop {
         let mut space = nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]);
@@ -35,6 +36,7 @@ pub(crate) fn receive(socket: &impl AsRawFd, chunk: &mut [u8]) -> io::Result<(us
             Err(Errno::EINTR) => continue,
             message => message?,
         };
+
         let mut files = Vec::new();
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(descriptors) = control {

@@ -1,4 +1,4 @@
-//! Why a worker cannot start or continue.
+//! The worker's fatal errors.
 
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ pub enum WorkerError {
         /// The folder.
         folder: PathBuf,
     },
-    /// Processes of a former worker do not end.
+    /// Processes left by a previous worker could not be killed.
     #[error(
         "processes of a former worker still run {seconds} s after SIGKILL: {processes}; they may \
          use the GPUs of this worker, so restart the host"
@@ -40,13 +40,13 @@ pub enum WorkerError {
     Strays {
         /// The time since SIGKILL.
         seconds: u64,
-        /// The task and the process id of each.
+        /// Each process's task and process id.
         processes: String,
     },
-    /// An option is wrong.
+    /// An option is invalid.
     #[error("{0}")]
     Options(String),
-    /// A part of the worker has failed.
+    /// An internal component failed unexpectedly.
     #[error("a part of the worker failed: {0}; this is a bug, please report it")]
     Bug(String),
     /// A file or folder cannot be used.
@@ -68,7 +68,7 @@ pub enum WorkerError {
 }
 
 impl WorkerError {
-    /// Whether it can help to start the worker again without a change.
+    /// Returns whether simply restarting the worker might help.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Io { .. })
     }

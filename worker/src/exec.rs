@@ -1,6 +1,8 @@
-//! What a process of a command does before it becomes the user's program: `cluster exec`.
+//! Implements `cluster exec`, the setup step of a command's process. It prepares the data,
+//! packages, image and isolation, and then replaces itself with the user's program.
 //!
-//! The worker writes an [`ExecPlan`] to its standard input, so that no secret is in a command line.
+//! The worker passes an [`ExecPlan`] on standard input, so that no secret appears in a command
+//! line.
 
 mod arguments;
 pub(crate) mod build;
@@ -23,6 +25,8 @@ pub(crate) mod seccomp;
 pub(crate) mod start;
 mod stored;
 pub(crate) mod subprocess;
+#[cfg(test)]
+mod tests;
 mod user;
 
 use std::collections::BTreeMap;
@@ -35,11 +39,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use api::config::StoreSection;
+use api::exec::{Fetched, PlanSections, Replica};
 use api::protocol::environment::APART_VARIABLE;
 use api::provenance::Packages;
 use api::spec::buckets::Selection;
 use api::spec::command::{BUILD_MODULE, GIT_SECRET};
-use api::units::ByteSize;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -64,7 +68,7 @@ pub(crate) use python::{
 };
 pub use python::{Filled, PythonSupport, fill_folder, python_support, requirements};
 pub(crate) use registry::OwnRegistry;
-use replica::Replica;
+use replica::ReplicaLauncher;
 pub(crate) use start::Start;
 pub(crate) use stored::StoredData;
 
@@ -77,109 +81,40 @@ pub const EXIT_NOT_FOUND: u8 = 127;
 /// Exit code if the program cannot be started for another reason.
 const EXIT_NOT_STARTED: u8 = 126;
 
-/// The folder of the Python environment.
+/// The variable that holds the Python environment's folder.
 const ENVIRONMENT_VARIABLE: &str = "VIRTUAL_ENV";
-/// The channel with the model that a program serves.
+/// The name of the data channel that holds a served model.
 const MODEL: &str = "model";
 
-/// The program and what it needs.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ExecPlan {
-    /// The program and its arguments, as for `docker run` if there is an image.
-    pub argv: Vec<String>,
-    /// Whether they can name folders, such as `$CLUSTER_MODEL_DIR`.
-    #[serde(default)]
-    pub(crate) expands_arguments: bool,
-    /// Secret environment variables, or why there are none.
-    pub(crate) secrets: Result<BTreeMap<String, String>, String>,
-    /// The variables for MLflow, unless its image names another server.
-    #[serde(default)]
-    pub(crate) mlflow: BTreeMap<String, String>,
-    /// The data channels: their names and addresses.
-    pub channels: BTreeMap<String, String>,
-    /// The rules by which some of these addresses select objects.
-    #[serde(default)]
-    pub selections: BTreeMap<String, Selection>,
-    /// How to fetch them.
-    pub store: StoreSection,
-    pub(crate) python: Option<PythonEnvironment>,
-    /// The module of our own that it runs.
-    #[serde(default)]
-    pub(crate) module: Option<Module>,
-    /// For the packages that are added to those of its model.
-    #[serde(default)]
-    pub(crate) added: Option<Added>,
-    /// Takes the place of these two if the program turns out to be a notebook.
-    #[serde(default)]
-    pub(crate) notebook: Option<Notebook>,
-    pub(crate) opt_ml: Option<OptMl>,
-    /// The model that it serves. It runs in the folder with the model's files.
-    pub(crate) model: Option<StoredModel>,
-    /// The image among whose files it runs.
-    pub(crate) container: Option<Container>,
-    /// The other processes if it is `mpirun`.
-    pub(crate) mpi: Option<Mpi>,
-    /// What the replica adds if it has started this process.
-    pub(crate) replica: Option<Replica>,
-    /// The digest of the packages of the run that it repeats.
-    #[serde(default)]
-    pub(crate) former_packages: Option<String>,
-    /// The file in which it tells the worker what it has [`Prepared`].
-    #[serde(default)]
-    pub(crate) prepared: Option<PathBuf>,
-    /// The token for its setup markers; absent: no worker reads its output.
-    #[serde(default)]
-    pub(crate) setup_token: Option<String>,
-    /// The folder for its `sitecustomize.py`.
-    #[serde(default)]
-    pub(crate) site: Option<PathBuf>,
-    /// Whether it must not start without that file: the server of warm restarts would run the user's program.
-    #[serde(default)]
-    pub(crate) needs_site: bool,
-    /// The copies of our Python package, which that file lets it import.
-    #[serde(default)]
-    pub(crate) package: Option<HostCache>,
-    /// `worker.cache_size`.
-    #[serde(default)]
-    pub(crate) cache_size: Option<ByteSize>,
-    /// How it gives up the rights of the worker, if roles are on.
-    #[serde(default)]
-    pub(crate) confinement: Option<Confinement>,
-    /// The variables that it sets then.
-    #[serde(default)]
-    pub(crate) environment: BTreeMap<String, String>,
-    /// What it has fetched before.
-    #[serde(default)]
-    pub(crate) fetched: Option<Fetched>,
-    /// The credentials of its task.
-    #[serde(default)]
-    pub(crate) client: Option<Client>,
-    /// The packages that it copies for its model.
-    #[serde(default)]
-    pub(crate) kept: Option<Kept>,
-    /// The folder with the many models of its replica, unless that is in its `/opt/ml`.
-    #[serde(default)]
-    pub(crate) models: Option<PathBuf>,
-    /// The processes that it reaches, if it is isolated.
-    #[serde(default)]
-    pub(crate) network: Option<Network>,
-    /// Its working folder, if other runs must not see what it writes there.
-    #[serde(default)]
-    pub(crate) working: Option<Working>,
-    /// The data that it must not change for others.
-    #[serde(default)]
-    pub(crate) stored: Option<StoredData>,
+/// The plan of a program, with the worker's types for its sections.
+pub(crate) type ExecPlan = api::exec::ExecPlan<WorkerSections>;
+
+/// Selects the types with which `cluster exec` prepares the host.
+#[derive(Clone, Debug)]
+pub(crate) struct WorkerSections;
+
+impl PlanSections for WorkerSections {
+    type PythonEnvironment = PythonEnvironment;
+    type Module = Module;
+    type Added = Added;
+    type Notebook = Notebook;
+    type OptMl = OptMl;
+    type StoredModel = StoredModel;
+    type Container = Container;
+    type Mpi = Mpi;
+    type HostCache = HostCache;
+    type Confinement = Confinement;
+    type Client = Client;
+    type Kept = Kept;
+    type Network = Network;
+    type Working = Working;
+    type StoredData = StoredData;
 }
 
-/// What a program needs from the store.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Fetched {
-    /// Where the data are.
-    channels: BTreeMap<String, PathBuf>,
-    /// The folder with the files of its model.
-    model: Option<PathBuf>,
-    /// The packages of the run that it repeats.
-    former: Option<Packages>,
+/// Carries out one plan, in the process `cluster exec`.
+#[derive(Debug)]
+pub struct Executor {
+    plan: ExecPlan,
 }
 
 /// The arguments of [`keep_requirements`].
@@ -198,7 +133,7 @@ pub enum ExecError {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
     /// The model cannot be fetched.
@@ -212,20 +147,20 @@ pub enum ExecError {
         "the distribution `mpi` needs Open MPI, but {0}; install it on every worker, such as with `apt install openmpi-bin`"
     )]
     NoMpi(&'static str),
-    /// It cannot become a program of its project.
+    /// The process cannot be confined to its project.
     #[error("cannot start the program for its project: {0}")]
     Confinement(io::Error),
-    /// It cannot get a working folder of its own.
+    /// A private working folder cannot be set up.
     #[error(
         "cannot give the run a working folder of its own: {0}; with --shared-folder it needs none"
     )]
     Working(io::Error),
-    /// The host lacks what the build of an image needs.
+    /// The host cannot build images.
     #[error(
         "cannot build an image on this host: {0}; allow user namespaces there, or choose another host with --host-label"
     )]
     Build(io::Error),
-    /// It cannot be cut off from the network.
+    /// Network isolation cannot be set up.
     #[error("network isolation: {0}")]
     Network(io::Error),
     /// The program cannot run in its image.
@@ -233,7 +168,7 @@ pub enum ExecError {
     Image {
         /// The image's name.
         image: String,
-        /// Why.
+        /// The reason.
         problem: String,
     },
     /// The packages cannot be installed.
@@ -241,10 +176,10 @@ pub enum ExecError {
     Install {
         /// The file with the requirements.
         file: PathBuf,
-        /// The last line of the installer.
+        /// The last line of the installer's output.
         problem: String,
     },
-    /// There is no uv.
+    /// uv is missing and cannot be installed.
     #[error("cannot install uv: {0}; install uv or python3-venv on this host")]
     NoUv(String),
     /// The plan is damaged.
@@ -260,13 +195,13 @@ pub enum ExecError {
     Program {
         /// The program.
         program: String,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
 }
 
 impl ExecError {
-    /// The exit code of the process.
+    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Program { error, .. } if error.kind() == io::ErrorKind::NotFound => {
@@ -283,26 +218,42 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> ExecError {
     move |error| ExecError::File { path: path.clone(), error }
 }
 
-impl ExecPlan {
+impl Executor {
     /// Reads the plan from standard input. From now on, this process ends with the worker.
     ///
     /// # Errors
-    /// If there is none.
+    /// Fails if standard input holds no valid plan, or the plan's confinement cannot be applied.
     pub fn read() -> Result<Self, ExecError> {
         // Fails only for an invalid signal.
         let _ = set_pdeathsig(Signal::SIGKILL);
-        let plan: Self = serde_json::from_reader(io::stdin())?;
+        let plan: ExecPlan = serde_json::from_reader(io::stdin())?;
         cache::set_size_limit(plan.cache_size);
         if let Some(confinement) = &plan.confinement {
-            confinement.limit(&plan).inspect_err(|_| plan.report_setup_failure())?;
+            confinement.limit(&plan).inspect_err(|_| plan.write_marker(Marker::Failed))?;
         }
-        Ok(plan)
+        Ok(Self { plan })
     }
 
-    /// Replaces this process by the program. `channels`: where the data are. Returns the error if that fails. If
-    /// another process runs `mpirun`, or the program is a server, this one waits for its end and exits.
+    /// The names and addresses of the data channels that the caller must fetch.
+    pub fn channels(&self) -> &BTreeMap<String, String> {
+        &self.plan.channels
+    }
+
+    /// The rules by which some channels select objects.
+    pub fn selections(&self) -> &BTreeMap<String, Selection> {
+        &self.plan.selections
+    }
+
+    /// The store settings for fetching the channels.
+    pub fn store(&self) -> &StoreSection {
+        &self.plan.store
+    }
+
+    /// Replaces this process with the program, and returns only on failure. `channels` holds each
+    /// data channel's local path. If another process runs `mpirun`, or the program is a server,
+    /// this process waits for it to end and then exits.
     pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
-        let Err(error) = self.start(channels);
+        let Err(error) = self.plan.start(channels);
         // A secret is as wrong on any host, and `mpirun` may have run the user's program already.
         if !matches!(error, ExecError::Secret(_) | ExecError::Mpi(_)) {
             self.report_setup_failure();
@@ -310,11 +261,27 @@ impl ExecPlan {
         error
     }
 
-    /// Tells the worker that this process ends without having started the user's program.
+    /// Reports to the worker that this process is exiting without having started the user's
+    /// program.
     pub fn report_setup_failure(&self) {
-        self.write_marker(Marker::Failed);
+        self.plan.write_marker(Marker::Failed);
     }
+}
 
+/// The steps of an [`Executor`]. They form a trait because the plan's type belongs to `api`.
+trait ExecSteps {
+    fn write_marker(&self, marker: Marker);
+    fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError>;
+    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Fetched, ExecError>;
+    fn read_former_packages(&self) -> Option<Packages>;
+    fn prepare(
+        &self,
+        channels: &BTreeMap<String, PathBuf>,
+        former: Option<Packages>,
+    ) -> Result<(String, Command), ExecError>;
+}
+
+impl ExecSteps for ExecPlan {
     fn write_marker(&self, marker: Marker) {
         if let Some(token) = &self.setup_token {
             marker.write(token);
@@ -326,11 +293,13 @@ impl ExecPlan {
         if let Some(confinement) = &self.confinement {
             return confinement.hand_over(self, fetched).map_err(ExecError::Confinement);
         }
+
         let Fetched { mut channels, model, former } = fetched;
         if let Some(folder) = model {
             std::env::set_current_dir(&folder).map_err(file_error(&folder))?;
             channels.insert(MODEL.to_owned(), folder);
         }
+
         if let Some(client) = &self.client {
             client.write().map_err(file_error(&client.folder))?;
         }
@@ -340,6 +309,7 @@ impl ExecPlan {
         if let Some(stored) = &self.stored {
             stored.protect(&mut channels)?;
         }
+
         let isolated = self.replica.as_ref().filter(|_| self.network.is_some());
         let door = isolated.and_then(Replica::door).transpose().map_err(ExecError::Network)?;
         let (program, mut command) = self.prepare(&channels, former)?;
@@ -359,7 +329,7 @@ impl ExecPlan {
         Ok(Fetched { channels: channels.clone(), model, former: self.read_former_packages() })
     }
 
-    /// The packages of the run that it repeats.
+    /// Reads the original run's package list, if this is a rerun.
     fn read_former_packages(&self) -> Option<Packages> {
         let digest = self.former_packages.as_deref()?;
         let read = || {
@@ -370,6 +340,7 @@ impl ExecPlan {
                 read_packages(&store, [digest]).await.remove(digest)
             })
         };
+
         read().or_else(|| {
             eprintln!(
                 "cluster: cannot read the list of the original's packages; versions may differ"
@@ -389,18 +360,21 @@ impl ExecPlan {
             false => self.argv.clone(),
         };
         if argv.is_empty() && self.opt_ml.as_ref().is_some_and(|of| of.processing.is_none()) {
-            // What SageMaker passes to an image.
+            // These are the default arguments that SageMaker passes to an image.
             argv.push(if self.model.is_some() { "serve" } else { "train" }.into());
         }
+
         let secrets = self.secrets.clone().map_err(ExecError::Secret)?;
         let (git, secrets): (Vec<_>, Vec<_>) =
             secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET));
+
         let opt_ml =
             self.opt_ml.as_ref().map(|opt_ml| opt_ml.write(&argv, channels)).transpose()?;
         if let Some((models, opt_ml)) = self.models.as_ref().zip(self.opt_ml.as_ref()) {
             let link = opt_ml.folder.join("models");
             std::os::unix::fs::symlink(models, &link).map_err(file_error(&link))?;
         }
+
         let is_notebook = || argv.first().is_some_and(|path| notebook::is_notebook(path));
         let (own_module, added) = match self.notebook.as_ref().filter(|_| is_notebook()) {
             Some(notebook) => {
@@ -410,15 +384,19 @@ impl ExecPlan {
             None => (self.module.as_ref(), self.added.as_ref()),
         };
         let module = own_module.map(Module::unpack).transpose()?;
-        // With a model, the packages of a module are added to those of the model.
+
+        // With a model, the module's packages are added to the model's instead of forming their own
+        // environment.
         let of_module = module.as_ref().filter(|_| added.is_none());
         let python = self.python.as_ref().or(of_module.and_then(|it| it.python.as_ref()));
         let python = python.map(|python| python.locate(channels)).transpose()?;
+
         let (mut own_folder, mut image) = (None, None);
-        // Now, because the paths are others in an image.
+        // Open the report file now, because paths change once we enter an image.
         let prepared = self.prepared.as_deref().and_then(|path| {
             std::fs::create_dir_all(path.parent()?).and_then(|()| File::create(path)).ok()
         });
+
         let installers = python::installer_variables();
         let package = module.as_ref().map(|it| it.folder.clone());
         let package =
@@ -426,11 +404,12 @@ impl ExecPlan {
         if let Some(container) = &self.container {
             let data = channels.values().chain(&self.models).chain(&package);
             let entered = container.enter(&argv, data)?;
-            // Programs outside of the image run these files, too.
+            // Protect the package, because programs outside the image run the same files.
             let _ = package.as_deref().map(namespace::protect);
             (argv, environment, own_folder) = (entered.argv, entered.environment, entered.folder);
             image = Some(entered.image);
         }
+
         for (name, value) in installers {
             environment.entry(name.to_owned()).or_insert(value);
         }
@@ -440,6 +419,7 @@ impl ExecPlan {
         if let Some(Kept { requirements, to, cache }) = &self.kept {
             keep_requirements(requirements, to, cache).map_err(file_error(requirements))?;
         }
+
         if let Some(added) = added.filter(|_| self.container.is_none()) {
             let found = match own_module {
                 Some(module) => added.provide(module::requirements(&module.name), &environment)?,
@@ -447,17 +427,19 @@ impl ExecPlan {
             };
             found.inspect(|folder| module::search_first(folder, &mut environment));
         }
+
         if let Some(module) = &module {
             if added.is_none() {
-                // The user's modules must not take the place of pinned ones.
+                // The user's modules must not shadow pinned ones.
                 environment.insert(module::PATH.into(), Default::default());
                 // Otherwise each run would compile NumPy and SciPy again.
                 environment.insert("PYTHONDONTWRITEBYTECODE".into(), Default::default());
             }
             module::search_first(&module.folder, &mut environment);
-            // Nor must files in the working folder.
+            // Files in the working folder must not shadow them either.
             environment.insert("PYTHONSAFEPATH".into(), "1".into());
         }
+
         if let Some(site) =
             self.site.as_ref().filter(|site| module::write_site(site, package.as_deref()))
         {
@@ -469,12 +451,14 @@ impl ExecPlan {
         } else if self.needs_site {
             std::process::exit(1);
         }
+
         let named = environment.get(Identity::URI_VARIABLE).map(|it| it.to_str());
         let planned = self.mlflow.get(Identity::URI_VARIABLE).map(String::as_str);
         let has_server = named.is_some_and(|named| named != planned);
         if !has_server {
             environment.extend(self.mlflow.iter().map(|(name, it)| (name.clone(), it.into())));
         }
+
         environment.extend(secrets.into_iter().map(|(name, value)| (name, value.into())));
         let own = |name: &str| std::env::var_os(name).filter(|_| self.container.is_none());
         let has = |name: &str| environment.contains_key(name) || own(name).is_some();
@@ -485,30 +469,35 @@ impl ExecPlan {
             let hosts = no_proxy(|name| environment.get(name).cloned().or_else(|| own(name)));
             environment.extend(hosts.map(|hosts| ("no_proxy".to_owned(), hosts)));
         }
+
         for (name, data) in channels {
             environment.insert(format!("CLUSTER_DATA_{}", variable(name)), data.into());
         }
         if let Some(opt_ml) = opt_ml {
             opt_ml.enter(&argv, &mut environment, self.container.is_some(), of_module.is_some())?;
         }
+
         if let Some(container) = &self.container {
             if let Some(python) = &python {
                 // Requirements can name files in `/opt/ml`.
                 python.install_in_image(&argv, &environment, &git, former.as_ref())?;
             }
             if let Some(folder) = &own_folder {
-                // It may be in `/opt/ml`. An image may name a folder that it does not contain.
+                // Create the folder only now, since it may be in `/opt/ml`. An image may name a
+                // folder that it does not contain.
                 let _ = std::fs::create_dir_all(folder);
                 std::env::set_current_dir(folder).map_err(file_error(folder))?;
             }
             container.protect()?;
         }
+
         if let Some(mut file) = prepared {
             let variable = |name: &str| environment.get(name).cloned().or_else(|| own(name));
             let packages = python::of_program(argv.first().map_or("", String::as_str), variable);
-            // The program runs even if its record stays incomplete.
+            // Run the program even if the report cannot be written.
             let _ = file.write_all(&serde_json::to_vec(&Prepared { image, packages })?);
         }
+
         offer_view();
         if let Some(working) = &self.working {
             environment.insert(APART_VARIABLE.into(), working.own().into());
@@ -517,6 +506,7 @@ impl ExecPlan {
         if let Some(network) = &self.network {
             network.enter().map_err(ExecError::Network)?;
         }
+
         if let Some(mpi) = &self.mpi {
             if mpi.has_hosts() && self.container.is_some() {
                 let text =
@@ -529,9 +519,11 @@ impl ExecPlan {
                 None => std::process::exit(0),
             }
         }
+
         if own_module.is_some_and(|module| module.name == BUILD_MODULE) {
             build::enter().map_err(ExecError::Build)?;
         }
+
         let program = argv.first().cloned().unwrap_or_default();
         let mut command = Command::new(&program);
         if self.container.is_some() {
@@ -542,25 +534,28 @@ impl ExecPlan {
     }
 }
 
-/// A name in a variable: `train-a` is `TRAIN_A`.
+/// Converts a name for use in an environment variable: `train-a` becomes `TRAIN_A`.
 fn variable(name: &str) -> String {
     let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     name.chars().map(legal).collect()
 }
 
-/// What `cluster exec` has prepared for a program. It writes this to a file just before the program starts.
+/// The image and packages that `cluster exec` set up, written to a file just before the program
+/// starts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Prepared {
     pub(crate) image: Option<String>,
     pub(crate) packages: Packages,
 }
 
-/// The value of `no_proxy` with which a program reaches the port, if it has a proxy. `variable` reads its environment.
+/// Returns a `no_proxy` value that lets a program reach loopback directly, or `None` if the program
+/// uses no proxy. `read_variable` reads the program's environment.
 pub(crate) fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Option<OsString> {
     let either = |name: &str| {
         [name, &name.to_uppercase()].into_iter().filter_map(&variable).find(|it| !it.is_empty())
     };
     either("http_proxy").or_else(|| either("all_proxy"))?;
+
     let Some(mut hosts) = either("no_proxy") else { return Some("127.0.0.1".into()) };
     // `*` only counts if it stands alone.
     if hosts != "*" {

@@ -33,16 +33,15 @@ mod working;
 pub use api::terminal::plain;
 pub use error::WorkerError;
 pub use exec::{
-    ExecError, ExecPlan, Filled, PythonSupport, fill_folder, is_mpi, python_support, requirements,
+    ExecError, Executor, Filled, PythonSupport, fill_folder, is_mpi, python_support, requirements,
     start_on_host,
 };
-pub use host::health::test_first_gpu;
+pub use host::health::{GpuTestError, SelfTestError, test_first_gpu};
 pub use host::heap::keep_heap_small;
 pub use host::locked_memory::LockedMemory;
 pub use host::network::nccl_environment;
 pub use host::procfs;
 pub use provenance::code::{IGNORE_FILE, source_files};
-pub use provenance::git::{git_changes, git_state};
 pub use tasks::app::has_issued_keys;
 pub use tasks::program::standalone::Standalone;
 pub use tenant::built_in::confine;

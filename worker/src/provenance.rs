@@ -4,7 +4,6 @@
 //! not notice.
 
 pub(crate) mod code;
-pub(crate) mod git;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -192,7 +191,7 @@ async fn of_source(store: Store, source: Source, own: PathBuf) -> Provenance {
                 let id = known(save_source(&store, &root, tree, |_| (), &mut |_| ()).await)?;
                 Some((known(Tree::of_source(&store, &id).await)?.content_digest(), id))
             });
-            tokio::join!(git::git_state(&folder), copy)
+            tokio::join!(store::git_state(&folder), copy)
         }
     };
     let (source_digest, code) = code.unzip();

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use api::ExitClass;
+use api::protocol::legacy_text::missing_folder_reason;
 use api::protocol::session::{Assignment, ExitCause, RankReport, SetupFailure};
 use api::random::random_hex;
 use nix::sys::statvfs::statvfs;
@@ -135,11 +136,7 @@ pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> 
         && names_file_in(&command.spec.argv, folder)
         && !folder.is_dir()
     {
-        // The leader recognizes this reason by its first words, in `shared_folder.rs`.
-        return Some(format!(
-            "the working folder `{}` does not exist on this host",
-            folder.display()
-        ));
+        return Some(missing_folder_reason(folder));
     }
 
     // The folder is created with the first command. Some file systems report no size at all.

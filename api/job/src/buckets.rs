@@ -1,4 +1,5 @@
-//! The addresses of objects, which objects a command reads from buckets, and which of its results are published there.
+//! Object URIs, the rules that select a command's input objects, and the outputs that it publishes
+//! to buckets.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,17 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Name;
 
-/// The folder with the checkpoints, among what a command saves.
+/// The checkpoint folder within a command's saved files.
 pub const SAVED_CHECKPOINTS: &str = "checkpoints";
-/// The folder with its other output.
+/// The folder for a command's other output.
 pub const SAVED_OUTPUT: &str = "output";
-/// The folder with the model of a job of SageMaker, which may be stopped before it ends.
+/// The model folder of a SageMaker job, which may be stopped before it finishes.
 pub const SAVED_MODEL: &str = "model";
 
-/// A service that keeps objects in buckets. A bucket of S3 is named `data`, and any other with its scheme: `gs://data`.
+/// An object storage service. S3 buckets have bare names (`data`), while other buckets include
+/// their scheme (`gs://data`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
-    /// AWS, a server with its API, or the cluster itself.
+    /// AWS S3, an S3-compatible server, or the cluster itself.
     S3,
     /// Google Cloud Storage.
     Google,
@@ -26,7 +28,7 @@ pub enum Service {
 }
 
 impl Service {
-    /// How its addresses begin.
+    /// Returns the service's URI scheme, including `://`.
     pub fn scheme(self) -> &'static str {
         match self {
             Self::S3 => "s3://",
@@ -35,28 +37,28 @@ impl Service {
         }
     }
 
-    /// That of an address.
+    /// Returns the service that a URI's scheme refers to.
     pub fn of(uri: &str) -> Option<Self> {
         [Self::S3, Self::Google, Self::Azure].into_iter().find(|it| uri.starts_with(it.scheme()))
     }
 }
 
-/// Whether an address is in a bucket of any service.
+/// Returns whether a URI points into a bucket of any service.
 pub fn is_object(uri: &str) -> bool {
     Service::of(uri).is_some()
 }
 
-/// Whether an address, or the name of a bucket, belongs to Google or Azure.
+/// Returns whether a URI or bucket name belongs to Google or Azure.
 pub fn is_outside_s3(uri: &str) -> bool {
     Service::of(uri).is_some_and(|service| service != Service::S3)
 }
 
-/// An address in a bucket without its scheme: `bucket/key`.
+/// Returns an object URI without its scheme: `bucket/key`.
 pub fn object_path(uri: &str) -> Option<&str> {
     uri.strip_prefix(Service::of(uri)?.scheme())
 }
 
-/// The name of the bucket in an address, and the key as it is written. Neither is checked.
+/// Splits a URI into its bucket name and verbatim key. Neither is validated.
 pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
     let path = object_path(uri)?;
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
@@ -64,42 +66,47 @@ pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
     Some((if is_outside_s3(uri) { with_scheme } else { bucket }, key))
 }
 
-/// The address of a bucket, without a slash at the end.
+/// Returns a bucket's URI, without a trailing slash.
 pub fn bucket_uri(bucket: &str) -> String {
     let scheme = if is_outside_s3(bucket) { "" } else { Service::S3.scheme() };
     format!("{scheme}{bucket}")
 }
 
-/// Which objects the address of a channel means. Without one, it means the object or folder with exactly that name.
+/// Defines which objects a channel's URI selects. Without a selection, the URI refers to the object
+/// or folder with exactly that name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Selection {
-    /// How the address is read.
+    /// How the URI is interpreted.
     pub rule: Rule,
-    /// The folder that contains the buckets; absent: they are on the S3 server of `[store.s3]`.
+    /// The folder that contains the buckets. `None` if they are on the S3 server configured in
+    /// `[store.s3]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buckets: Option<PathBuf>,
 }
 
-/// How an address selects objects.
+/// How a URI selects objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
-    /// All whose keys begin with it.
+    /// All objects whose keys have this prefix.
     Prefix,
-    /// Those that the object at the address lists: `[{"prefix": "s3://bucket/folder/"}, "key", …]`.
+    /// The objects listed in the manifest at the URI:
+    /// `[{"prefix": "s3://bucket/folder/"}, "key", …]`.
     Manifest,
-    /// Only the one with this key.
+    /// Only the object with exactly this key.
     Object,
-    /// The augmented manifest at the address, with the files that it names: see [`Gathered`]. It also applies to `file://`. A
-    /// folder, and a manifest that names no file, are read as without a rule.
+    /// The augmented manifest at the URI, plus the files it references: see [`ManifestIndex`]. This
+    /// rule also applies to `file://` URIs. It has no effect on a folder, or on a manifest that
+    /// references no files.
     Augmented,
 }
 
-/// An attribute of an augmented manifest whose name ends with this is the address of a file.
+/// The name suffix of augmented manifest attributes that hold a file URI.
 pub const REFERENCE_SUFFIX: &str = "-ref";
 
-/// The attributes of a manifest that a content type names: `application/jsonlines;attributes=source-ref,label`.
+/// Returns the manifest attributes listed in a content type such as
+/// `application/jsonlines;attributes=source-ref,label`.
 pub fn attributes(content_type: &str) -> Vec<&str> {
     let named = content_type.split(';').find_map(|it| it.trim().strip_prefix("attributes="));
     named.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect()
@@ -110,21 +117,21 @@ pub fn attributes(content_type: &str) -> Vec<&str> {
 pub struct Gathered {
     /// The name of the manifest in the folder.
     pub manifest: String,
-    /// By their addresses as the manifest writes them.
+    /// The referenced files, keyed by their URIs as written in the manifest.
     pub files: BTreeMap<String, GatheredFile>,
 }
 
 impl Gathered {
-    /// Its name in the folder.
+    /// The file name of the index within the folder.
     pub const FILE: &str = ".gathered.json";
 }
 
-/// A file that a manifest names.
+/// A file referenced by a manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatheredFile {
-    /// Its absolute address.
+    /// The file's absolute URI.
     pub uri: String,
-    /// Its path in the folder; absent: there is no such file.
+    /// The file's path within the folder. `None` if the file does not exist.
     pub path: Option<String>,
 }
 
@@ -132,25 +139,26 @@ pub struct GatheredFile {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Output {
-    /// Its path among what the command saves.
+    /// The folder's path within the command's saved files.
     pub folder: String,
-    /// The address of the archive, or of the folder for its files.
+    /// The URI of the destination archive or folder.
     pub uri: String,
-    /// In which form it is written.
+    /// The format in which the folder is published.
     pub form: Form,
-    /// When it is written.
+    /// When the folder is published.
     pub when: When,
 }
 
-/// What becomes of a folder in a bucket.
+/// How a published folder is stored in a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Form {
     /// One `.tar.gz`.
     Archive,
-    /// An object for each file. Other objects there stay.
+    /// One object per file. Other objects at the destination are kept.
     Objects,
-    /// The same, and what the command deletes is deleted there, too. This is for the folder with its checkpoints.
+    /// One object per file, and files that the command deletes are also deleted at the destination.
+    /// Used for the checkpoint folder.
     Mirror,
 }
 
@@ -158,21 +166,21 @@ pub enum Form {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum When {
-    /// From time to time while the command runs, and at its end.
+    /// Periodically while the command runs, and when it ends.
     Continuously,
-    /// At its end, unless the folder is empty.
+    /// When the command ends, unless the folder is empty.
     AtEnd,
-    /// At its end, unless it has failed. An empty folder becomes an empty archive.
+    /// When the command ends, unless it failed. An empty folder becomes an empty archive.
     UnlessFailed,
 }
 
-/// A copy of a folder in the store.
+/// Identifies a copy of a folder in the object store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SourceId {
-    /// The week in which it was made, counted from the Unix epoch.
+    /// The week in which the copy was made, counted from the Unix epoch.
     pub week: u64,
-    /// The hash of the list of its files.
+    /// The hash of the folder's file list.
     pub digest: String,
 }
 
@@ -181,22 +189,22 @@ pub struct SourceId {
 pub struct Publication {
     /// The id of the job or command.
     pub command: Name,
-    /// Those that are due.
+    /// The outputs that are due to be published.
     pub outputs: Vec<Output>,
     /// Whether the command has ended.
     pub is_last: bool,
-    /// What its mirror contained at the beginning.
+    /// The initial contents of the command's mirrored checkpoint folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoints: Option<SourceId>,
-    /// The key of the model of a job. Its ranks have packed it already.
+    /// The object key of a job's model, which the ranks have already archived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
-    /// Whether roles are on, so that other users than the leader's read the files.
+    /// Whether roles are enabled, in which case users other than the leader's read the files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_shared: bool,
 }
 
-/// How the last publication of a command has ended.
+/// The outcome of a command's final publication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Published {
     /// Milliseconds since the Unix epoch.
@@ -215,6 +223,7 @@ mod tests {
         assert_eq!(bucket_and_key("s3://data/a//b/"), Some(("data", "a//b/")));
         assert_eq!(bucket_and_key("az://data"), Some(("az://data", "")));
         assert_eq!(bucket_and_key("file:///data/a"), None);
+
         let parts = ["", "/", "a", "ü", "gs:", "gs://", "s3://", "az://"];
         for scheme in ["s3://", "gs://", "az://"] {
             for (first, second) in parts.iter().flat_map(|a| parts.iter().map(move |b| (a, b))) {

@@ -1,6 +1,7 @@
-//! A channel of data, and how its address is read with a job file.
+//! Data channels, and how their URIs in a job file are resolved.
 //!
-//! The result is `file://` with an absolute path, or the address of an object. Nothing in it is escaped.
+//! A resolved URI is either `file://` with an absolute path, or an object URI. It is never
+//! percent-encoded.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -16,13 +17,13 @@ pub struct Channel {
     /// A file or folder: a path, `file:///path` or `s3://bucket/key`. A relative path in job.toml
     /// starts at the folder of job.toml.
     pub uri: String,
-    /// The format, such as `text/csv`; absent: the file name tells it.
+    /// The format, such as `text/csv`. By default, it is inferred from the file name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
 }
 
 const AZURE: &str = "write `az://container/key`, and set `account` under [store.azure]";
-/// Advice for addresses that are not supported, by their beginning.
+/// Unsupported URI schemes, each with advice for the user.
 const ELSEWHERE: [(&str, &str); 9] = [
     ("gcs://", "write `gs://bucket/key`"),
     ("abfs://", AZURE),
@@ -35,16 +36,18 @@ const ELSEWHERE: [(&str, &str); 9] = [
     ("hf://", "download it first, as with `hf download`, and write the path of the folder"),
 ];
 
-/// Returns the absolute address. Relative paths start at `folder`.
+/// Returns the absolute URI. Relative paths are resolved against `folder`.
 pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
     if is_object(uri) {
         return Ok(uri.to_owned());
     }
+
     let path = match uri.strip_prefix("file://") {
         Some(rest) => file_path(rest, folder)?,
         None => uri.to_owned(),
     };
     check_path(&path)?;
+
     let joined = folder.join(path);
     let absolute = without_parents(&std::path::absolute(&joined).unwrap_or(joined));
     match absolute.to_str() {
@@ -53,12 +56,13 @@ pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
     }
 }
 
-/// The same absolute path without `..`, which a cluster with roles refuses.
+/// Resolves the `..` components of an absolute path, because a cluster with roles enabled rejects
+/// them.
 fn without_parents(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {
         if part == Component::ParentDir {
-            // After a link, it leads to the parent of the target.
+            // After a symlink, `..` leads to the parent of the link's target.
             if plain.is_symlink() {
                 plain = plain.canonicalize().unwrap_or(plain);
             }
@@ -67,13 +71,14 @@ fn without_parents(path: &Path) -> PathBuf {
             plain.push(part);
         }
     }
+
     if path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         plain.push("");
     }
     plain
 }
 
-/// Checks an absolute address.
+/// Validates an absolute URI.
 pub(crate) fn check(uri: &str) -> Result<(), String> {
     match uri.strip_prefix("file://") {
         Some(path) if path.starts_with('/') => Ok(()),
@@ -86,8 +91,8 @@ pub(crate) fn check(uri: &str) -> Result<(), String> {
     }
 }
 
-/// The path of a `file://` address. Escapes such as `%20` are only decoded if no file has the name as it
-/// is written.
+/// Returns the path of a `file://` URI. Escapes such as `%20` are decoded only if the literal path
+/// does not exist.
 fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
     let local = rest.strip_prefix("localhost").filter(|path| path.starts_with('/'));
     let path = local.unwrap_or(rest);
@@ -96,6 +101,7 @@ fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
         Ok(decoded) if !folder.join(path).exists() => decoded.into_owned(),
         _ => path.to_owned(),
     };
+
     // `file://data/train.csv` is a relative path here, although the standard says that `data` is a host.
     if let Some((host, below)) = path.split_once('/').filter(|(host, _)| !host.is_empty())
         && !matches!(host, "~" | "." | "..")
@@ -117,6 +123,7 @@ fn check_path(path: &str) -> Result<(), String> {
     if path == "~" || path.starts_with("~/") {
         return Err("`~` is not supported: write the full path, such as `/home/you/data`".into());
     }
+
     let drive = path.trim_start_matches('/').split(['/', '\\']).next().unwrap_or_default();
     if is_drive(drive) || path.starts_with("\\\\") {
         return Err(
@@ -125,6 +132,7 @@ fn check_path(path: &str) -> Result<(), String> {
                 .into(),
         );
     }
+
     if path.contains("://") {
         return Err(
             "expected a path, `file:///path` or `s3://bucket/key` (also `gs://`, `az://`)".into()
@@ -149,6 +157,7 @@ mod tests {
         let at = folder.path().display().to_string();
         fs::create_dir(folder.path().join("Prüfung 1")).expect("made");
         fs::write(folder.path().join("Prüfung 1/train set.csv"), "").expect("written");
+
         let resolved = |uri: &str| resolve(uri, folder.path());
         let expected = Ok(format!("file://{at}/Prüfung 1/train set.csv"));
         for uri in [
@@ -161,6 +170,7 @@ mod tests {
         ] {
             assert_eq!(resolved(&uri), expected, "{uri}");
         }
+
         for name in ["100%25.csv", "a%20b.csv", "50%.csv"] {
             fs::write(folder.path().join(name), "").expect("written");
             for uri in [format!("file://{at}/{name}"), name.to_owned()] {
@@ -170,9 +180,11 @@ mod tests {
             }
         }
         assert_eq!(resolved("a/b/../../c/"), Ok(format!("file://{at}/c/")));
+
         fs::create_dir(folder.path().join("Prüfung 1/inner")).expect("made");
         std::os::unix::fs::symlink("Prüfung 1/inner", folder.path().join("link")).expect("made");
         assert!(resolved("link/../a").expect("a path").ends_with("/Prüfung 1/a"));
+
         // Escapes are only decoded after `file://`.
         assert_eq!(resolved("no%20ne"), Ok(format!("file://{at}/no%20ne")));
         assert_eq!(resolved("s3://b/a%20b//c#?"), Ok("s3://b/a%20b//c#?".into()));
@@ -196,6 +208,7 @@ mod tests {
             let problem = resolve(uri, Path::new("/nowhere")).expect_err(uri);
             assert!(problem.contains(advice), "{uri}: {problem}");
         }
+
         assert!(check("s3:///key").is_err() && check("x.csv").is_err());
         assert!(check("gs://bucket/a").is_ok() && check("az:///a").is_err());
         assert!(check("s3://bucket").is_ok() && check("file:///x").is_ok());

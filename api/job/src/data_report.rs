@@ -1,21 +1,21 @@
-//! The content of a data channel: what is used, what is left out, and why.
+//! Summarizes a data channel: which data is used, which is skipped, and why.
 //!
-//! It is printed before training and stored in the job's record. All lists have a limited length, so that
-//! the record stays small.
+//! The report is printed before training and stored in the job's record. All lists are capped to
+//! keep the record small.
 
 use std::fmt;
 
 use crate::units::count;
 use serde::{Deserialize, Serialize};
 
-/// Largest number of classes in a report.
+/// Maximum number of classes stored in a report.
 pub const CLASSES_LISTED: usize = 1000;
-/// Largest number of names for one reason.
+/// Maximum number of example names stored per skip reason.
 pub const NAMES_LISTED: usize = 5;
-/// Largest number of classes in the text.
+/// Maximum number of classes printed when a report is displayed.
 const CLASSES_SHOWN: usize = 12;
 
-/// The content of one channel.
+/// A summary of the data in one channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChannelReport {
@@ -25,24 +25,24 @@ pub struct ChannelReport {
     pub files: u64,
     /// Number of samples: images, or windows of tokens.
     pub samples: u64,
-    /// Height x width x channels of images; absent for text.
+    /// Image height x width x channels. `None` for text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shape: Option<String>,
-    /// Number of tokens; absent for images.
+    /// Number of tokens. `None` for images.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tokens: Option<u64>,
-    /// What the samples of other data are, such as `rows of 108 features`.
+    /// A description of the samples for other kinds of data, such as `rows of 108 features`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub described: Option<String>,
     /// Number of classes.
     pub classes: u64,
-    /// Number of samples of each class, in the order of the classes; at most [`CLASSES_LISTED`].
+    /// Sample counts in class order, for at most [`LISTED_CLASSES_MAX`] classes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub class_samples: Vec<ClassSamples>,
     /// How the data was changed, for example to a common size.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// What is not used.
+    /// The skipped data, grouped by reason.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<LeftOut>,
     /// Possible mistakes in the data.
@@ -50,28 +50,28 @@ pub struct ChannelReport {
     pub warnings: Vec<String>,
 }
 
-/// One class.
+/// The sample count of one class.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassSamples {
-    /// The class.
+    /// The class label.
     pub label: String,
     /// Number of samples.
     pub samples: u64,
 }
 
-/// Files or lines that are not used, for one reason.
+/// Files or lines that were skipped for the same reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeftOut {
-    /// Why, such as "not a picture".
+    /// Why the items were skipped.
     pub reason: String,
-    /// How many.
+    /// Number of skipped items.
     pub count: u64,
-    /// The first ones: files, or lines of a file; at most [`NAMES_LISTED`].
+    /// The names of the first skipped files or lines, at most [`LISTED_NAMES_MAX`].
     pub names: Vec<String>,
 }
 
 impl LeftOut {
-    /// The names, and the number of further ones.
+    /// Joins the names with commas, and appends how many more there are.
     pub fn listed(&self) -> String {
         let names = self.names.join(", ");
         match self.count.saturating_sub(self.names.len() as u64) {
@@ -87,7 +87,7 @@ impl fmt::Display for LeftOut {
     }
 }
 
-/// Several lines, without a line end after the last.
+/// Writes several lines, without a trailing newline.
 impl fmt::Display for ChannelReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.channel)?;
@@ -104,6 +104,7 @@ impl fmt::Display for ChannelReport {
             write!(f, " in {} samples", self.samples)?;
         }
         write!(f, ", from {}", count(self.files, "file"))?;
+
         if !self.class_samples.is_empty() {
             let shown = self.class_samples.iter().take(CLASSES_SHOWN);
             // A label may hold a terminal's escape sequences.
@@ -116,6 +117,7 @@ impl fmt::Display for ChannelReport {
                 more => write!(f, " and {more} more")?,
             }
         }
+
         for note in &self.notes {
             write!(f, "\n  note: {note}")?;
         }
@@ -152,6 +154,7 @@ mod tests {
             warnings: vec!["all images are equal".into()],
             ..ChannelReport::default()
         };
+
         assert_eq!(
             report.to_string(),
             "train: 48 images of 8x8x1 in 2 classes, from 49 files\n  \

@@ -8,24 +8,24 @@ use serde::de::DeserializeOwned;
 
 /// A larger file cannot be a configuration or job file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Longer names get no suggestion.
+/// Names longer than this get no suggestion.
 const SIMILAR_BYTES_MAX: usize = 256;
 
-/// A file that cannot be read.
+/// An error from reading or parsing a TOML file.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
     /// The operating system returned an error.
     #[error("cannot read `{}`: {source}", path.display())]
     Unreadable {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// The file is too large.
     #[error("`{}` has more than {FILE_BYTES_MAX} bytes: is it the right file?", path.display())]
     TooLarge {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
     },
     /// Wrong syntax, an unknown key or a value of the wrong type.
@@ -33,7 +33,7 @@ pub enum DocumentError {
     Invalid {
         /// The file, or where the text came from.
         origin: String,
-        /// What was found and what was expected.
+        /// Describes what was found and what was expected.
         message: String,
     },
 }
@@ -45,6 +45,7 @@ pub fn read_text(path: &Path) -> Result<String, DocumentError> {
     let mut text = String::new();
     let file = std::fs::File::open(path).map_err(unreadable)?;
     file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
+
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(DocumentError::TooLarge { path: path.to_owned() });
     }
@@ -76,7 +77,7 @@ fn invalid(error: &toml::de::Error, text: &str, origin: &str) -> DocumentError {
     DocumentError::Invalid { origin, message: without_rust_types(error.message()) }
 }
 
-/// What serde expected, and how we say it.
+/// Maps the type names in serde's messages to wording for users.
 const TYPES: [(&str, &str); 6] = [
     ("a nonzero u32", "a whole number of at least 1"),
     ("u32", "a whole number"),
@@ -86,7 +87,7 @@ const TYPES: [(&str, &str); 6] = [
     ("a string", "a text in quotes"),
 ];
 
-/// serde's message without the names of Rust's types.
+/// Rewrites a serde message so that it names no Rust types.
 fn without_rust_types(message: &str) -> String {
     let message = with_suggestion(message);
     let Some((found, expected)) = message.rsplit_once("expected ") else { return message };
@@ -104,17 +105,19 @@ pub fn with_suggestion(message: &str) -> String {
     if !is_variant && !message.starts_with("unknown field") {
         return message.to_owned();
     }
+
     let mut quoted = message.split('`').skip(1).step_by(2);
     let Some(found) = quoted.next() else { return message.to_owned() };
     let is_retired = |name: &str| crate::retired::SETTINGS.iter().any(|one| one.key == name);
     // Users do not write the `origin` and the `marks` of a job.
     let is_key = |name: &&str| !is_retired(name) && !["origin", "marks"].contains(name);
     let valid: Vec<&str> = quoted.filter(|name| is_variant || is_key(name)).collect();
+
     let kind = if is_variant { "value" } else { "key" };
     unknown(kind, found, &valid)
 }
 
-/// The message for a name that is not in a list of valid names.
+/// Formats the error for a name that is not among the valid names.
 pub fn unknown(kind: &str, found: &str, valid: &[&str]) -> String {
     let hint = nearest(found, valid).map(|n| format!("; did you mean `{n}`?")).unwrap_or_default();
     if valid.is_empty() {
@@ -123,19 +126,21 @@ pub fn unknown(kind: &str, found: &str, valid: &[&str]) -> String {
     format!("unknown {kind} `{found}`{hint} (valid: {})", valid.join(", "))
 }
 
-/// The most similar valid name, if one is similar enough.
+/// Returns the most similar valid name, if one is similar enough.
 pub fn nearest<'a>(found: &str, valid: &[&'a str]) -> Option<&'a str> {
-    // Its nearest name would be `cpu`.
+    // By edit distance, the closest name to `gpu` would be `cpu`.
     let found = if found == "gpu" && valid.contains(&"cuda") { "cuda" } else { found };
+
     // The work grows with the product of the lengths.
     let is_short = |name: &&str| name.len().max(found.len()) <= SIMILAR_BYTES_MAX;
     let near = |name: &&str| edit_distance(found, name);
     let best = valid.iter().copied().filter(is_short).min_by_key(near)?;
+
     let allowed = (found.chars().count().max(best.chars().count()) / 2).max(1);
     (near(&best) <= allowed).then_some(best)
 }
 
-/// Levenshtein's distance, two rows at a time.
+/// Computes the Levenshtein distance, keeping only two rows of the table.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut previous: Vec<usize> = (0..=b.len()).collect();
@@ -179,6 +184,7 @@ mod tests {
             #[expect(dead_code, reason = "only parsed")]
             keep: std::num::NonZeroU32,
         }
+
         let error = parse::<Positive>("keep = 0\n", "job.toml").expect_err("zero").to_string();
         assert!(error.ends_with("`0`, expected a whole number of at least 1"), "{error}");
     }

@@ -1,7 +1,7 @@
 //! The flight log of a rank: its last collective operations in all groups, and what it was doing.
 //!
-//! `collective` records it in memory. It can be read while the rank runs, and is saved in the object
-//! store when the rank fails or is killed. All its parts have a limited size.
+//! The `collective` crate records the log in memory. It can be read while the rank runs, and is
+//! saved to the object store when the rank fails or is killed. Every part of it is bounded in size.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Rank};
 
-/// Number of operations in a log: those of some steps.
+/// Maximum number of operations in a log, enough for a few training steps.
 pub const FLIGHT_ENTRIES_MAX: usize = 512;
-/// Longest tag, in bytes; a longer one is cut.
+/// Maximum tag length in bytes. Longer tags are truncated.
 pub const FLIGHT_TAG_BYTES_MAX: usize = 48;
-/// Longest error text of an entry, in bytes; a longer one is cut.
+/// Maximum length of an entry's error message in bytes. Longer messages are truncated.
 pub const FLIGHT_ERROR_BYTES_MAX: usize = 512;
 /// Largest saved log, in bytes. A larger file is not a flight log.
 pub const FLIGHT_LOG_BYTES_MAX: u64 = 4 << 20;
@@ -29,22 +29,22 @@ pub struct FlightLog {
     pub rank: Rank,
     /// Number of ranks of the job.
     pub world_size: u32,
-    /// The name of its host.
+    /// The name of the rank's host.
     pub host: String,
-    /// When recording started, in milliseconds since the Unix epoch. All other times are nanoseconds
-    /// since then, by a clock that never goes back.
+    /// When recording started, in milliseconds since the Unix epoch. All other times are
+    /// nanoseconds since then, on a monotonic clock.
     pub began_ms: u64,
     /// When the log was read.
     pub taken_ns: u64,
     /// Number of operations so far; `entries` contains the last ones.
     pub recorded: u64,
-    /// What the rank was doing when the log was read.
+    /// The rank's activity when the log was read.
     pub tag: String,
-    /// The groups that it has used.
+    /// The process groups that the rank has used.
     pub groups: Vec<FlightGroup>,
     /// The last operations, in the order in which they started.
     pub entries: Vec<FlightEntry>,
-    /// The error with which the rank ended, or why it was killed. Absent: it runs.
+    /// The error that ended the rank, or why it was killed. `None` while it is running.
     pub ending: Option<String>,
 }
 
@@ -56,13 +56,14 @@ pub struct FlightGroup {
     pub name: String,
     /// The generation of the group.
     pub generation: Generation,
-    /// The job's ranks of its members, in the order of their ranks in the group; empty: all ranks.
+    /// The members' global ranks, ordered by their rank in the group. Empty if the group has all
+    /// ranks.
     pub members: Vec<Rank>,
-    /// Number of collective calls, without messages between two ranks.
+    /// Number of collective calls, excluding point-to-point messages.
     pub called: u64,
-    /// The number of the last completed collective call, from 0.
+    /// The zero-based sequence number of the last completed collective call.
     pub completed: Option<u64>,
-    /// When it was completed.
+    /// When that call completed.
     pub completed_ns: Option<u64>,
 }
 
@@ -73,31 +74,31 @@ pub struct FlightEntry {
     pub group: String,
     /// The generation of the group.
     pub generation: Generation,
-    /// Its number from 0 in the group; for a message, among those from the same sender to the same
-    /// receiver.
+    /// The zero-based sequence number within the group. Point-to-point messages are numbered per
+    /// sender and receiver.
     pub sequence: u64,
     /// The call.
     pub call: FlightCall,
-    /// Its state.
+    /// The operation's state.
     pub state: FlightState,
-    /// When it was called.
+    /// When the operation was called.
     pub queued_ns: u64,
-    /// When it started.
+    /// When the operation started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_ns: Option<u64>,
     /// When the first data was sent or received, if that is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_ns: Option<u64>,
-    /// When it was completed or failed.
+    /// When the operation completed or failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ns: Option<u64>,
     /// Number of bytes sent or received so far, if that is recorded.
     #[serde(default)]
     pub moved_bytes: u64,
-    /// What the process was doing.
+    /// The activity of the process at the time.
     #[serde(default)]
     pub tag: String,
-    /// Why it failed.
+    /// Why the operation failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -106,7 +107,7 @@ pub struct FlightEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlightCall {
-    /// Such as `all-reduce`.
+    /// The operation's name, such as `all-reduce`.
     pub operation: String,
     /// The type of the elements, such as `f32`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,12 +119,12 @@ pub struct FlightCall {
     pub count: u64,
     /// Number of bytes of the buffer.
     pub bytes: u64,
-    /// The root, the other rank of a message, or the lanes.
+    /// The root rank, the peer of a message, or the lane count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<FlightDetail>,
 }
 
-/// Another argument of a call. Ranks are those in the group.
+/// An operation-specific argument of a call. Ranks are relative to the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FlightDetail {
@@ -137,13 +138,13 @@ pub enum FlightDetail {
     Lanes(u32),
 }
 
-/// The state of an operation, in the order in which it changes.
+/// The state of an operation. The variants are in chronological order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FlightState {
-    /// It waits for earlier operations.
+    /// Waiting for earlier operations.
     Queued,
-    /// It waits for the other ranks.
+    /// Waiting for the other ranks.
     Started,
     /// Data is being sent or received.
     Moving,
@@ -154,26 +155,26 @@ pub enum FlightState {
 }
 
 impl FlightState {
-    /// Whether it has not ended.
+    /// Returns whether the operation is still unfinished.
     pub fn is_pending(self) -> bool {
         matches!(self, Self::Queued | Self::Started | Self::Moving)
     }
 }
 
 impl FlightLog {
-    /// The oldest operation that has not ended, or the last one if it failed.
+    /// Returns the oldest pending operation, or else the last one if it failed.
     pub fn current(&self) -> Option<&FlightEntry> {
         let failed = || self.entries.last().filter(|entry| entry.state == FlightState::Failed);
         self.entries.iter().find(|entry| entry.state.is_pending()).or_else(failed)
     }
 
-    /// The operation that was completed last.
+    /// Returns the most recently completed operation.
     pub fn last_completed(&self) -> Option<&FlightEntry> {
         let completed = |entry: &&FlightEntry| entry.state == FlightState::Completed;
         self.entries.iter().filter(completed).max_by_key(|entry| entry.ended_ns)
     }
 
-    /// The time from `time_ns` until the log was read.
+    /// Returns the time from `time_ns` until the log was read.
     pub fn ago(&self, time_ns: u64) -> Duration {
         Duration::from_nanos(self.taken_ns.saturating_sub(time_ns))
     }
@@ -186,12 +187,12 @@ impl FlightLog {
 }
 
 impl FlightEntry {
-    /// Whether it is a message from one rank to another.
+    /// Returns whether this is a message from one rank to another.
     pub fn is_message(&self) -> bool {
         matches!(self.call.detail, Some(FlightDetail::To(_) | FlightDetail::From(_)))
     }
 
-    /// When it started, or when it was called.
+    /// Returns when the operation started, or when it was queued if it has not started.
     pub fn since_ns(&self) -> u64 {
         self.started_ns.unwrap_or(self.queued_ns)
     }
@@ -205,6 +206,7 @@ impl fmt::Display for FlightCall {
         if let Some(element) = &self.element {
             write!(f, " {element} × {}", self.count)?;
         }
+
         match &self.detail {
             Some(FlightDetail::Root(rank) | FlightDetail::From(rank)) => {
                 write!(f, " from rank {rank}")?;
@@ -212,6 +214,7 @@ impl fmt::Display for FlightCall {
             Some(FlightDetail::To(rank)) => write!(f, " to rank {rank}")?,
             Some(FlightDetail::Lanes(_)) | None => {}
         }
+
         match (&self.reduce, &self.detail) {
             (Some(reduce), Some(FlightDetail::Lanes(lanes))) => {
                 write!(f, " ({reduce} over {lanes} lanes)")

@@ -24,7 +24,7 @@ macro_rules! counter {
         }
 
         impl $name {
-            /// The next one; saturates.
+            /// Returns the next value, saturating at the maximum.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -33,7 +33,7 @@ macro_rules! counter {
     };
 }
 
-/// The conversions with which serde reads and writes a type as its text.
+/// Implements the `String` conversions that let serde read and write a type as a string.
 #[macro_export]
 macro_rules! written_as_text {
     ($name:ty) => {
@@ -52,7 +52,7 @@ macro_rules! written_as_text {
     };
 }
 
-/// Displays the variants of an enum without fields by the names that serde gives them.
+/// Implements `Display` for a fieldless enum, using its serde variant names.
 #[macro_export]
 macro_rules! displayed_as_written {
     ($name:ty) => {
@@ -90,7 +90,7 @@ counter!(
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
-/// Longest name.
+/// Maximum length of a name.
 const NAME_BYTES_MAX: usize = 63;
 
 /// A string that is not a valid [`Name`].
@@ -104,14 +104,14 @@ pub struct NameError {
 }
 
 impl Name {
-    /// The name followed by a number, to make an id. A long name is cut.
+    /// Returns an id made of the name and a numeric suffix. A long name is truncated to fit.
     pub fn numbered(&self, number: u64) -> Self {
         let tail = format!("-{number}");
         let room = NAME_BYTES_MAX.saturating_sub(tail.len()).min(self.0.len());
         Self(format!("{}{tail}", self.0[..room].trim_end_matches('-')))
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -125,6 +125,7 @@ impl FromStr for Name {
         let bytes = text.as_bytes();
         let inside =
             bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-');
+
         if bytes.len() <= NAME_BYTES_MAX && inside && edge(bytes.first()) && edge(bytes.last()) {
             Ok(Self(text.to_owned()))
         } else {
@@ -153,7 +154,7 @@ impl fmt::Display for Name {
 pub struct ModelId {
     /// The model's name.
     pub name: Name,
-    /// The version, from 1; absent: the newest.
+    /// The version, starting at 1. `None` means the newest.
     pub version: Option<u32>,
 }
 
@@ -165,6 +166,7 @@ impl FromStr for ModelId {
             Some((name, version)) => (name, Some(version)),
             None => (text, None),
         };
+
         let version = version.map(|version| version.parse().ok().filter(|version| *version > 0));
         match version {
             Some(None) => Err(ModelIdError::Version(text.chars().take(80).collect())),
@@ -200,7 +202,7 @@ impl fmt::Display for ModelId {
 pub struct TaskId {
     /// The id of the workload.
     pub workload: Name,
-    /// The generation in which it was started.
+    /// The generation in which the process was started.
     pub generation: Generation,
     /// The rank (train) or replica (serve).
     pub rank: Rank,
@@ -219,12 +221,12 @@ impl fmt::Display for TaskId {
 pub struct Secret(String);
 
 impl Secret {
-    /// Wraps a secret text.
+    /// Wraps a secret string.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The text itself.
+    /// Returns the secret in plain text.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -245,6 +247,7 @@ mod tests {
         for good in ["a", "digits", "rust-lm-2", "0x"] {
             assert_eq!(good.parse::<Name>().map(|n| n.to_string()).as_deref(), Ok(good));
         }
+
         let long = "a".repeat(64);
         for bad in ["", "-a", "a-", "A", "a_b", "a/b", "ä", long.as_str()] {
             assert!(bad.parse::<Name>().is_err(), "{bad:?} was accepted");

@@ -30,7 +30,7 @@ use crate::rules::{Marks, Rules, Watch};
 use crate::schema::{SchemaError, Value};
 use crate::units::{ByteSize, Span};
 
-/// Kind of the records of jobs; the key is the workload's id.
+/// The record kind of jobs, which are keyed by workload id.
 pub const KIND_JOB: &str = "job";
 /// Default of `batch.lanes`.
 pub const LANES_DEFAULT: u32 = 8;
@@ -51,14 +51,14 @@ pub struct JobSpec {
     /// Seed of all random numbers of the job.
     #[serde(default)]
     pub seed: u64,
-    /// The model that training starts from; absent: random weights.
+    /// The model that training starts from. If unset, the weights are random.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<ModelSection>,
-    /// The data: `train`, and others that the algorithm has.
+    /// The data: `train`, and any other channels that the algorithm accepts.
     #[serde(default)]
     pub channels: BTreeMap<String, Channel>,
-    /// Whether to train although unreadable data, a whole class or more than 1 % of the samples are
-    /// left out.
+    /// Whether to train even if unreadable data, a whole class or more than 1 % of the samples are
+    /// skipped.
     #[serde(default)]
     pub allow_skipped: bool,
     /// Settings of the algorithm and the optimiser; `cluster algorithms` describes them.
@@ -67,13 +67,13 @@ pub struct JobSpec {
     /// Number of samples per step.
     #[serde(default)]
     pub batch: Batch,
-    /// What the job runs on.
+    /// The hardware that the job runs on.
     #[serde(default)]
     pub resources: Resources,
-    /// Its priority, and the hosts on which it may run.
+    /// The job's priority, and the hosts on which it may run.
     #[serde(default, skip_serializing_if = "Queueing::is_plain")]
     pub queue: Queueing,
-    /// How the work is divided among the ranks.
+    /// How the work is split across the ranks.
     #[serde(default)]
     pub parallel: Parallel,
     /// When checkpoints are written, and which are kept.
@@ -85,22 +85,22 @@ pub struct JobSpec {
     /// How often validation runs.
     #[serde(default)]
     pub evaluate: Evaluate,
-    /// What happens when a rank fails.
+    /// How the job recovers when a rank fails.
     #[serde(default)]
     pub recovery: Recovery,
-    /// Rules that watch the training, by their names, such as `loss-not-decreasing = { stop = true }`.
+    /// Rules that monitor training, keyed by name, such as `loss-not-decreasing = { stop = true }`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rules: Rules,
-    /// What a search adds; it is no key of the file.
+    /// Set by a hyperparameter search. Not allowed in the job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<Marks>,
     /// Any key = value pairs.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
-    /// What the client adds; it is no key of the file.
+    /// Set by the client. Not allowed in the job file.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
     pub origin: Origin,
-    /// What SageMaker's API adds; it is no key of the file.
+    /// Set by the SageMaker API. Not allowed in the job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested: Option<Box<Requested>>,
 }
@@ -123,12 +123,12 @@ pub struct Batch {
     /// Number of equal parts of the batch. They are always summed in the same order, so that the
     /// result does not depend on the number of ranks. A rank computes one or more whole lanes.
     pub lanes: NonZeroU32,
-    /// Samples that are computed at once; absent: global / lanes.
+    /// Samples that are computed at once. Defaults to global / lanes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub microbatch: Option<NonZeroU32>,
 }
 
-/// A constant that is not 0.
+/// Converts a nonzero constant to a `NonZeroU32`.
 const fn positive(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).expect("not zero")
 }
@@ -140,17 +140,17 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// Samples that are computed at once.
+    /// Returns the number of samples that are computed at once.
     pub fn microbatch_size(&self) -> u32 {
         self.microbatch.map_or(self.global.get() / self.lanes.get(), NonZeroU32::get)
     }
 
-    /// Number of microbatches of one lane.
+    /// Returns the number of microbatches in one lane.
     pub fn microbatches_per_lane(&self) -> u32 {
         self.global.get() / self.lanes.get() / self.microbatch_size().max(1)
     }
 
-    /// Number of microbatches per step.
+    /// Returns the number of microbatches per step.
     pub fn microbatches(&self) -> u32 {
         self.lanes.get() * self.microbatches_per_lane()
     }
@@ -160,14 +160,14 @@ impl Batch {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DeviceKind {
-    /// The processor.
+    /// The CPU.
     #[default]
     Cpu,
     /// An NVIDIA GPU.
     Cuda,
 }
 
-/// To what the factors of matrix products are rounded.
+/// The precision to which matrix multiplication inputs are rounded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Precision {
@@ -180,20 +180,20 @@ pub enum Precision {
     Bf16,
 }
 
-/// What a job runs on.
+/// The hardware that a job runs on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Resources {
     /// The device that ranks compute on.
     pub device: DeviceKind,
-    /// To what the factors of matrix products are rounded. Some processors multiply `bf16` in half the time.
+    /// The precision of matrix multiplication inputs. Some CPUs multiply `bf16` in half the time.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub precision: Precision,
     /// Number of ranks, or `{ min, max }` for a job that can run on different numbers of ranks.
     pub ranks: Ranks,
     /// Number of threads with which each rank computes.
     pub threads_per_rank: NonZeroU32,
-    /// Memory limit of each rank. A rank that uses more is killed. Absent: no limit.
+    /// Memory limit of each rank. A rank that uses more is killed. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<ByteSize>,
 }
@@ -225,31 +225,31 @@ pub enum Compression {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CheckpointPolicy {
-    /// Steps between checkpoints; 0: only at the end.
+    /// Steps between checkpoints. With 0, a checkpoint is written only at the end.
     pub every_steps: u64,
     /// Number of the newest checkpoints that are kept. Older ones are deleted.
     pub keep: NonZeroU32,
-    /// Checkpoints at multiples of this step are never deleted; 0: none.
+    /// Checkpoints at multiples of this step are never deleted. 0 disables this.
     pub keep_every_steps: u64,
-    /// Also keep the best checkpoints by a metric; absent: no.
+    /// If set, also keep the best checkpoints by a metric.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_best: Option<KeepBest>,
     /// Compression of the files.
     pub compression: Compression,
-    /// What to do if the previous checkpoint is still being written.
+    /// The action to take if the previous checkpoint is still being written.
     pub when_behind: WhenBehind,
     /// Only write tensors that have changed since the previous checkpoint.
     pub incremental: bool,
 }
 
-/// What to do if a checkpoint is due while the previous one is still being written.
+/// The action to take if a checkpoint is due while the previous one is still being written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WhenBehind {
     /// Training waits until the previous one is written.
     #[default]
     Wait,
-    /// The new checkpoint is left out.
+    /// The new checkpoint is skipped.
     Skip,
 }
 
@@ -283,7 +283,7 @@ impl KeepBest {
 }
 
 impl CheckpointPolicy {
-    /// Whether a checkpoint is never deleted because of its step.
+    /// Returns whether the checkpoint at `step` is never deleted.
     pub fn is_kept_for_good(&self, step: Step) -> bool {
         self.keep_every_steps > 0 && step.0.is_multiple_of(self.keep_every_steps)
     }
@@ -303,14 +303,14 @@ impl Default for CheckpointPolicy {
     }
 }
 
-/// What to do when the loss or the gradient is not a finite number.
+/// The action to take when the loss or the gradient is not finite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Divergence {
     /// The job fails.
     #[default]
     Stop,
-    /// The step is left out, and training continues with the next one.
+    /// The step is skipped, and training continues with the next one.
     Skip,
 }
 
@@ -324,16 +324,16 @@ pub struct StopConditions {
     /// Number of passes over the training data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_epochs: Option<u64>,
-    /// Longest running time. Then the job writes a checkpoint and stops.
+    /// Maximum running time, after which the job writes a checkpoint and stops.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_time: Option<Span>,
-    /// Longest time in the queue, including the time after interruptions. Then the job stops and keeps
-    /// its checkpoints. Absent: no limit.
+    /// Maximum time in the queue, including waits after interruptions. The job then stops and keeps
+    /// its checkpoints. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_wait: Option<Span>,
-    /// What to do when the loss or the gradient is not a finite number.
+    /// The action to take when the loss or the gradient is not finite.
     pub divergence: Divergence,
-    /// Number of steps in a row that may be left out. Then the job fails.
+    /// Number of consecutive steps that may be skipped before the job fails.
     pub max_skips: NonZeroU32,
 }
 
@@ -354,40 +354,41 @@ impl Default for StopConditions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Evaluate {
-    /// Steps between validations; 0: only at the end.
+    /// Steps between validations. With 0, validation runs only at the end.
     pub every_steps: u64,
 }
 
-/// What happens when a rank fails.
+/// How a job recovers when a rank fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Recovery {
     /// Largest number of failures without progress. With one more, the job fails. Progress is a new
     /// checkpoint, or a step whose result a remaining rank still has.
     pub max_failures: u32,
-    /// How long a job that can run on fewer ranks waits for a replacement of a lost rank before it
-    /// continues without; 0: it does not wait.
+    /// How long an elastic job waits for a lost rank to be replaced before it continues with fewer
+    /// ranks. With 0, it does not wait.
     pub wait_for_replacement: Span,
     /// Number of spare processes. They have read the data and built the model, and replace a lost
     /// rank at once.
     pub spares: u32,
-    /// Training hangs if it reports nothing for this time, and for ten times the longest time between
-    /// two steps so far. Then the rank that causes it is replaced. 0: never.
+    /// Training counts as hung once it has reported nothing for this long, and for ten times the
+    /// longest interval between steps so far. The rank at fault is then replaced. 0 disables this.
     pub hang_min: Span,
-    /// What to do about a rank that is slower than the others for a long time.
+    /// How to handle a rank that is persistently slower than the others.
     pub stragglers: Stragglers,
-    /// How long a rank must be slower, and for at least 20 steps, before anything is done.
+    /// How long a rank must be slower before action is taken. It must also be slower for at least
+    /// 20 steps.
     pub straggler_min: Span,
     /// No effect; see [`crate::retired`].
     #[serde(skip_serializing)]
     pub join_behind_above: Retired,
 }
 
-/// What to do about a rank that is slower than the others for a long time.
+/// How to handle a rank that is persistently slower than the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stragglers {
-    /// Nothing.
+    /// Do nothing.
     Ignore,
     /// Report it in the job's history.
     #[default]
@@ -422,7 +423,7 @@ pub enum JobError {
         /// The argument.
         text: String,
     },
-    /// A value is not allowed, or does not fit another one.
+    /// A value is not allowed, or conflicts with another one.
     #[error("{0}")]
     Disagreement(String),
     /// The algorithm does not allow a value.
@@ -438,27 +439,29 @@ impl JobSpec {
         Self::parse(&text, &path.display().to_string(), folder, overrides)
     }
 
-    /// The address of each data channel.
+    /// Returns the URI of each data channel.
     pub fn channel_uris(&self) -> BTreeMap<String, String> {
         self.channels.iter().map(|(name, channel)| (name.clone(), channel.uri.clone())).collect()
     }
 
-    /// The channels whose addresses select objects by another rule.
+    /// Returns the object selection of each channel that has a non-default one.
     pub fn selections(&self) -> BTreeMap<String, Selection> {
         if let Some(requested) = &self.requested {
             return requested.selections.clone();
         }
+
         let names_files = |channel: &Channel| {
             let names = buckets::attributes(channel.content_type.as_deref().unwrap_or_default());
             channel.uri.ends_with(".manifest")
                 || names.iter().any(|name| name.ends_with(buckets::REFERENCE_SUFFIX))
         };
+
         let augmented = Selection { rule: buckets::Rule::Augmented, buckets: None };
         let manifests = self.channels.iter().filter(|(_, channel)| names_files(channel));
         manifests.map(|(name, _)| (name.clone(), augmented.clone())).collect()
     }
 
-    /// Where its model is published.
+    /// Returns where the job's model is published.
     pub fn outputs(&self) -> &[Output] {
         self.requested.as_ref().map_or(&[], |it| &it.outputs)
     }
@@ -477,6 +480,7 @@ impl JobSpec {
             apply(&mut table, overrides)?;
             spec = document::from_table(table, &format!("{origin} with --set"))?;
         }
+
         let reserved = [
             ("marks", spec.marks.is_some()),
             ("origin", !spec.origin.is_empty()),
@@ -486,34 +490,39 @@ impl JobSpec {
             let text = format!("`{origin}`: remove `{key}`, which only the cluster sets");
             return Err(JobError::Disagreement(text));
         }
+
         for (name, channel) in &mut spec.channels {
             channel.uri = crate::channel::resolve(&channel.uri, folder)
                 .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
         }
+
         spec.validate()?;
         Ok(spec)
     }
 
-    /// A job with one channel only, to inspect its data. A relative path starts at the current folder.
+    /// Builds a job with a single channel, for inspecting its data. A relative path is resolved
+    /// against the current folder.
     pub fn of_channel(name: &str, uri: &str) -> Result<Self, JobError> {
         let mut table = toml::Table::new();
         table.insert("name".into(), "data".into());
         table.insert("algorithm".into(), String::new().into());
         let mut spec: Self = document::from_table(table, "the channel")?;
         spec.stop.max_steps = Some(1);
+
         let uri = crate::channel::resolve(uri, Path::new("."))
             .map_err(|problem| unusable_uri(name, uri, &problem))?;
         spec.channels.insert(name.to_owned(), Channel { uri, content_type: None });
+
         spec.validate()?;
         Ok(spec)
     }
 
-    /// What workers look for in its points.
+    /// Returns the conditions that workers watch for in the job's metric points.
     pub fn watch(&self) -> Watch {
         Watch { rules: self.rules.clone(), marks: self.marks.clone() }
     }
 
-    /// Whether it has validation data: a channel, or a part of the training data.
+    /// Returns whether the job has validation data: a channel, or a fraction of the training data.
     pub fn is_validated(&self) -> bool {
         let fraction = self.hyperparameters.get("validation_fraction");
         self.channels.contains_key("validation")
@@ -554,22 +563,27 @@ mod tests {
     fn disagreements_name_both_values() {
         let ranks = error(SMALL, &["resources.ranks=9"]);
         assert!(ranks.contains("resources.ranks = 9") && ranks.contains("batch.lanes = 8"));
+
         let mesh = error(SMALL, &["resources.ranks=6", "parallel.pipeline=4", "parallel.data=2"]);
         assert!(
             mesh.contains("ranks = 6 is not parallel.data = 2 × parallel.pipeline = 4"),
             "{mesh}"
         );
+
         assert!(error(SMALL, &["batch.global=20"]).contains("not a multiple"));
         assert!(error(SMALL, &["batch.microbatch=3"]).contains("does not divide"));
         assert!(error(SMALL, &["resources.rank=2"]).contains("did you mean `ranks`?"));
         assert!(error(SMALL, &["resources.device=gpu"]).contains("did you mean `cuda`?"));
         assert!(error(SMALL, &["nonsense"]).contains("KEY=VALUE"));
+
         let channel = error(SMALL, &["channels.train=x.csv"]);
         assert!(channel.contains("expected a table such as { uri = \"train.csv\" }"), "{channel}");
+
         let wait = error(SMALL, &["stop.max_wait=0s"]);
         assert!(wait.starts_with("stop.max_wait = 0s: expected at least 1s"), "{wait}");
         assert!(error(SMALL, &["stop.max_wait=8hours"]).contains("\"2h\""));
         assert!(parse(SMALL, &["stop.max_wait=2h"]).is_ok());
+
         // The ranks may become stages of a pipeline.
         assert!(parse(SMALL, &["resources.ranks=16", "parallel.plan=auto"]).is_ok());
     }

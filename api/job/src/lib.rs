@@ -1,6 +1,7 @@
 //! The part of the API that the numeric crates need: ids, the job file, and the schemas and reports of algorithms.
 //!
-//! It knows neither records nor messages, so that a change of those leaves the optimised crates built. `api` re-exports it.
+//! This crate has no records or messages, so changing those does not rebuild the optimised crates.
+//! The `api` crate re-exports it.
 
 #![forbid(unsafe_code)]
 
@@ -8,6 +9,7 @@ pub mod buckets;
 mod channel;
 pub mod data_report;
 pub mod document;
+mod error_message;
 pub mod flight;
 pub mod ids;
 pub mod job;
@@ -28,12 +30,12 @@ pub mod units;
 pub use ids::{Generation, Name, Rank, Secret};
 pub use job::JobSpec;
 
-/// Largest number of data connections to one rank. More do not make it faster.
+/// Maximum number of data connections to one rank. More do not increase throughput.
 pub const STREAMS_MAX: u32 = 8;
 /// Longest line on a rank's control socket and largest session frame, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// For `skip_serializing_if`.
+/// Returns whether a value equals its default. Meant for `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

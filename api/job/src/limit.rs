@@ -2,27 +2,27 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The time that a limit restricts. When a user resumes a workload, all of them begin anew.
+/// The duration that a time limit applies to. All of them are reset when a user resumes a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Limit {
-    /// The time in which its processes have run.
+    /// The time that the workload's processes have been running.
     Running,
-    /// Its time in the queue.
+    /// The time spent in the queue.
     Queued,
-    /// The time since its first start, with interruptions.
+    /// The time since the first start, including interruptions.
     SinceStart,
-    /// The time since it was submitted.
+    /// The time since submission.
     SinceSubmission,
-    /// The time from its submission to its first start.
+    /// The time from submission to the first start.
     UntilStart,
 }
 
-/// When the limits of a command have begun anew, in milliseconds since the Unix epoch.
+/// When a command's time limits were reset, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resumed {
-    /// When a user has resumed it.
+    /// When a user resumed the command.
     pub time_ms: u64,
-    /// When it first ran after that.
+    /// When the command first ran after being resumed.
     pub started_ms: Option<u64>,
 }

@@ -1,23 +1,23 @@
-//! What the client that submits a job or command knows about its source.
+//! The provenance of a job or command, as recorded by the client that submits it.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What a client adds to a specification. It has no effect on the training.
+/// Provenance that a client adds to a spec. It has no effect on training.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Origin {
-    /// Of the job file, or of the folder that was sent along.
+    /// The git state of the job file, or of the uploaded folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub git: Option<Box<Git>>,
-    /// The run that it repeats.
+    /// The original run, if this is a rerun.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeats: Option<Box<Repeated>>,
 }
 
 impl Origin {
-    /// Whether nothing is known.
+    /// Returns whether no provenance is known.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -27,29 +27,29 @@ impl Origin {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Git {
-    /// Absent: there is no commit yet.
+    /// The commit hash. `None` if there is no commit yet.
     pub commit: Option<String>,
-    /// Absent: HEAD is detached.
+    /// The branch name. `None` if HEAD is detached.
     pub branch: Option<String>,
-    /// The address of its remote, without credentials.
+    /// The URL of the remote, without credentials.
     pub remote: Option<String>,
-    /// Whether tracked files differ from the commit; absent: git did not answer in time.
+    /// Whether tracked files differ from the commit. `None` if git timed out.
     pub has_changes: Option<bool>,
 }
 
-/// The original of a rerun. Its digests are copied, because it can be deleted.
+/// The run that a rerun repeats. Its digests are copied here, because it may be deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Repeated {
-    /// Its id.
+    /// The original run's id.
     pub run: String,
-    /// The digests of the channels whose addresses were not changed.
+    /// The digests of the channels whose URIs are unchanged.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub data: BTreeMap<String, String>,
-    /// The digest of its packages.
+    /// The digest of the run's packages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packages: Option<String>,
-    /// The id of its image.
+    /// The id of the run's container image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
 }

@@ -1,21 +1,22 @@
-//! What the console draws of a trained model. An algorithm stores its pictures with the model, as data.
+//! Charts that the console draws for a trained model. An algorithm stores their data with the
+//! model.
 
 use serde::{Deserialize, Serialize};
 
-/// Most points, bars or cells that a picture should have.
+/// The maximum number of points, bars or cells that a chart should have.
 pub const POINTS_MAX: usize = 2500;
 
-/// One picture.
+/// One chart of a trained model.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Picture {
-    /// What it shows, and of which channel.
+    /// Names the chart's subject and its data channel.
     pub title: String,
-    /// Its content.
+    /// The data to plot.
     #[serde(flatten)]
     pub figure: Figure,
 }
 
-/// The content of a picture.
+/// The type and data of a chart.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum Figure {
@@ -28,7 +29,7 @@ pub enum Figure {
     },
     /// ROC curves of a classifier.
     Roc {
-        /// One for the second of two classes, or one for each class against all others.
+        /// A single curve for the second of two classes, or a one-vs-rest curve per class.
         curves: Vec<Curve>,
     },
     /// The errors of a regression.
@@ -38,12 +39,12 @@ pub enum Figure {
     },
     /// Rows or words, projected to a plane.
     Clusters {
-        /// Their places.
+        /// The projected coordinates.
         points: Vec<[f32; 2]>,
-        /// The cluster or class of each; may be empty.
+        /// The cluster or class of each point. May be empty.
         #[serde(default)]
         groups: Vec<u32>,
-        /// The name of each; may be empty.
+        /// The name of each point. May be empty.
         #[serde(default)]
         names: Vec<String>,
         /// The centre of each cluster; may be empty.
@@ -57,7 +58,7 @@ pub enum Figure {
     },
     /// The end of a series, and the forecast of its last values.
     Forecast {
-        /// The true values; absent where they are missing.
+        /// The true values, with `None` for missing ones.
         values: Vec<Option<f32>>,
         /// The index in `values` of the first forecast value. The forecast may reach beyond them.
         start: usize,
@@ -70,16 +71,16 @@ pub enum Figure {
         points: Vec<(u64, f32, f32)>,
         /// The feature's name.
         feature: String,
-        /// Scores above it are anomalies.
+        /// Scores above this threshold are anomalies.
         threshold: f32,
     },
     /// An image with the objects in it.
     Boxes {
         /// A JPEG file, in Base64.
         jpeg: String,
-        /// Its width and height.
+        /// The image's width and height.
         size: [u32; 2],
-        /// What was found, and what is true.
+        /// The predicted and ground-truth boxes.
         boxes: Vec<Found>,
     },
 }
@@ -91,16 +92,16 @@ pub struct Curve {
     pub label: String,
     /// The area under the whole curve, of which `points` may be a part.
     pub area: f32,
-    /// The rates of false and of true positives, from 0 to 1.
+    /// Pairs of false positive rate and true positive rate, from 0 to 1.
     pub points: Vec<[f32; 2]>,
 }
 
-/// An object in an image.
+/// The bounding box of an object in an image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Found {
-    /// Its class.
+    /// The object's class.
     pub label: String,
-    /// The model's confidence; absent: the box is from the annotations.
+    /// The model's confidence. `None` for a ground-truth box.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub score: Option<f32>,
     /// Left, top, right and bottom, from 0 to 1.

@@ -1,5 +1,7 @@
-//! What workloads and projects ask of the queue, and what the leader says about it. The decisions are in
-//! `coordinator/core/src/leader/schedule.rs`.
+//! Queue settings of workloads and projects, and the leader's view of the queue. Scheduling
+//! decisions are made in `coordinator/core/src/leader/schedule.rs`.
+
+mod error;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,32 +9,34 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::error::QueueError;
 use crate::ids::Name;
 use crate::resources::{Gpu, HostResources, TaskResources};
 use crate::units::count;
 
 /// The highest priority. The lowest is its negative.
 pub const PRIORITY_MAX: i32 = 1_000;
-/// Labels of a host, or of a workload.
+/// Maximum number of labels on a host or workload.
 const LABELS_MAX: usize = 32;
-/// Longest key or value of a label, and longest kind of GPU.
+/// Maximum length of a label key, label value or GPU kind.
 const TEXT_CHARS_MAX: usize = 63;
 
-/// What administrators say about a host, such as its zone.
+/// Key-value pairs that administrators attach to a host, such as its zone.
 pub type Labels = BTreeMap<String, String>;
 
 /// When and where a job or a command runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Queueing {
-    /// It starts before workloads with a lower one, and preempts them if it has no room.
+    /// The workload starts before those with a lower priority, and preempts them if capacity is
+    /// short.
     pub priority: i32,
-    /// Whether others may preempt it. If not, it cannot borrow beyond the quota of its project.
+    /// Whether the workload may be preempted. If not, it cannot borrow beyond its project's quota.
     pub preemptible: bool,
-    /// The labels that its hosts must have.
+    /// The labels that the workload's hosts must have.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub host_labels: Labels,
-    /// The kind of GPU that its hosts must have.
+    /// The kind of GPU that the workload's hosts must have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpu_kind: Option<String>,
 }
@@ -44,40 +48,39 @@ impl Default for Queueing {
 }
 
 impl Queueing {
-    /// Whether nothing is set.
+    /// Returns whether all options have their default values.
     pub fn is_plain(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The hosts on which it may run.
+    /// Returns the selector for the hosts on which the workload may run.
     pub fn hosts(&self) -> Hosts {
         Hosts { labels: self.host_labels.clone(), gpu_kind: self.gpu_kind.clone() }
     }
 
-    /// Checks the values.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the priority and the host selector.
+    pub fn check(&self) -> Result<(), QueueError> {
         check_priority(self.priority)?;
         self.hosts().check()
     }
 }
 
-fn check_priority(priority: i32) -> Result<(), String> {
+fn check_priority(priority: i32) -> Result<(), QueueError> {
     match (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
         true => Ok(()),
-        false => {
-            Err(format!("found priority {priority}, expected -{PRIORITY_MAX} to {PRIORITY_MAX}"))
-        }
+        false => Err(QueueError::PriorityOutOfRange { priority }),
     }
 }
 
-/// The hosts on which a workload may run.
+/// Selects the hosts on which a workload may run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Hosts {
-    /// They have all of these labels.
+    /// A host must have all of these labels.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// Words in the name of their GPUs: `A100` matches "NVIDIA A100-SXM4-80GB", and `A10` does not.
+    /// Whole words that must occur in the GPU's name: `A100` matches "NVIDIA A100-SXM4-80GB", and
+    /// `A10` does not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpu_kind: Option<String>,
 }
@@ -87,42 +90,40 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Hosts {
-    /// Whether every host will do.
+    /// Returns whether every host matches.
     pub fn is_any(&self) -> bool {
         self.labels.is_empty() && self.gpu_kind.is_none()
     }
 
-    /// Whether the host is one of them.
+    /// Returns whether the host matches.
     pub fn allows(&self, host: &HostResources) -> bool {
         self.labels.iter().all(|(key, value)| host.labels.get(key) == Some(value))
             && (self.gpu_kind.is_none() || host.gpus.iter().any(|gpu| self.allows_gpu(gpu)))
     }
 
-    /// Whether the GPU is of the right kind.
+    /// Returns whether the GPU is of the requested kind.
     pub fn allows_gpu(&self, gpu: &Gpu) -> bool {
         let has = |wanted| words(&gpu.kind).any(|word| word.eq_ignore_ascii_case(wanted));
         self.gpu_kind.as_deref().is_none_or(|kind| words(kind).all(has))
     }
 
-    /// Checks the values.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the GPU kind and the labels.
+    pub fn check(&self) -> Result<(), QueueError> {
         let is_kind = |kind: &str| {
             let is_legal = |letter: char| letter.is_ascii_alphanumeric() || " -_".contains(letter);
             kind.len() <= TEXT_CHARS_MAX
                 && kind.chars().all(is_legal)
                 && words(kind).next().is_some()
         };
+
         match self.gpu_kind.as_deref().filter(|kind| !is_kind(kind)) {
-            Some(kind) => Err(format!(
-                "`{}` is not a kind of GPU: expected words of its name, such as H200 or A100-80GB",
-                shown(kind)
-            )),
+            Some(kind) => Err(QueueError::InvalidGpuKind { kind: shown(kind) }),
             None => check_labels(&self.labels),
         }
     }
 }
 
-/// "`zone=a` and `H200`".
+/// Formats the selector like "`zone=a` and `H200`".
 impl fmt::Display for Hosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let labels = self.labels.iter().map(|(key, value)| format!("`{key}={value}`"));
@@ -135,61 +136,60 @@ fn shown(text: &str) -> String {
     text.escape_debug().take(80).collect()
 }
 
-/// Checks the labels of a host, or those that a workload asks for.
-pub fn check_labels(labels: &Labels) -> Result<(), String> {
+/// Validates the labels that a host has or a workload requests.
+pub fn check_labels(labels: &Labels) -> Result<(), QueueError> {
     if labels.len() > LABELS_MAX {
-        return Err(format!("found {} labels, expected at most {LABELS_MAX}", labels.len()));
+        return Err(QueueError::TooManyLabels { count: labels.len() });
     }
+
     let is_legal = |letter: char| letter.is_ascii_alphanumeric() || "-_./".contains(letter);
     let is_word =
         |text: &str| (1..=TEXT_CHARS_MAX).contains(&text.len()) && text.chars().all(is_legal);
+
     match labels.iter().find(|(key, value)| !is_word(key) || !is_word(value)) {
-        Some((key, value)) => Err(format!(
-            "`{}={}` is not a label: expected KEY=VALUE, each with 1 to {TEXT_CHARS_MAX} letters, digits or `-_./`",
-            shown(key),
-            shown(value)
-        )),
+        Some((key, value)) => {
+            Err(QueueError::InvalidLabel { key: shown(key), value: shown(value) })
+        }
         None => Ok(()),
     }
 }
 
-/// A project's part of the cluster.
+/// A project's share of the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Quota {
-    /// The processor cores that it is guaranteed; absent: none, and no limit.
+    /// The guaranteed CPU cores. `None` means no guarantee and no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus: Option<u32>,
-    /// The same for GPUs.
+    /// The guaranteed GPUs. `None` means no guarantee and no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpus: Option<u32>,
-    /// Whether it may use more while that is idle; absent: yes.
+    /// Whether the project may borrow idle capacity beyond its quota. Defaults to true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub borrow: Option<bool>,
-    /// Its share of what is not guaranteed, compared with other projects; absent: 1.
+    /// The project's relative share of the unguaranteed capacity. Defaults to 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<NonZeroU32>,
-    /// The highest priority of its workloads; absent: any.
+    /// The highest priority that the project's workloads may have. `None` allows any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority_max: Option<i32>,
 }
 
 impl Quota {
-    /// Whether nothing is set.
+    /// Returns whether nothing is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether it may use more while that is idle.
+    /// Returns whether the project may borrow idle capacity beyond its quota.
     pub fn borrows(&self) -> bool {
         self.borrow.unwrap_or(true)
     }
 
-    /// Checks the values.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks the priority cap, and that a project that cannot borrow has a quota.
+    pub fn check(&self) -> Result<(), QueueError> {
         if !self.borrows() && self.cpus.or(self.gpus).is_none() {
-            let text = "a project that does not borrow needs a quota: set --gpus or --cpus, or --borrow true";
-            return Err(text.into());
+            return Err(QueueError::MissingQuota);
         }
         self.priority_max.map_or(Ok(()), check_priority)
     }
@@ -204,87 +204,88 @@ impl fmt::Display for Quota {
             self.weight.map(|weight| format!("weight {weight}")),
             self.priority_max.map(|most| format!("priority up to {most}")),
         ];
+
         let text = Vec::from_iter(parts.into_iter().flatten()).join(", ");
         f.write_str(if text.is_empty() { "none" } else { &text })
     }
 }
 
-/// The queue as the leader sees it now. It is not recorded.
+/// The leader's current view of the queue, which is not persisted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct QueueView {
-    /// In the order of the line. Endpoints that lack some of their replicas come last.
+    /// The waiting workloads in queue order. Endpoints that are missing some replicas come last.
     pub waiting: Vec<Waiting>,
     /// The projects that have a quota or work, by name.
     pub projects: Vec<Share>,
 }
 
 impl QueueView {
-    /// Leaves out the projects that a caller may not see.
+    /// Removes the projects that a caller may not see, and their workloads.
     pub fn retain(&mut self, is_shown: impl Fn(&str) -> bool) {
         self.waiting.retain(|waiting| is_shown(&waiting.project));
         self.projects.retain(|share| is_shown(&share.project));
     }
 }
 
-/// A workload that waits.
+/// A workload in the queue.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// Its place in the line, from 1.
+    /// The position in the queue, starting at 1.
     pub position: u32,
-    /// Its id.
+    /// The workload's id.
     pub id: Name,
-    /// Its name.
+    /// The workload's name.
     pub name: Name,
-    /// Its kind.
+    /// The workload's record kind.
     pub kind: String,
-    /// Its project.
+    /// The project that the workload belongs to.
     pub project: String,
-    /// Who has submitted it.
+    /// The user who submitted the workload.
     pub user: String,
-    /// Its priority.
+    /// The scheduling priority.
     pub priority: i32,
-    /// Its time in the queue since it was submitted or resumed.
+    /// The time spent in the queue since the workload was submitted or resumed.
     pub waited_ms: u64,
-    /// The fewest tasks with which it starts.
+    /// The minimum number of tasks needed to start.
     pub tasks: u32,
-    /// What each of them needs beside a slot.
+    /// The resources that each task needs in addition to a slot.
     pub each: TaskResources,
-    /// Where they may run.
+    /// The hosts on which the tasks may run.
     pub hosts: Hosts,
-    /// What it waits for.
+    /// Why the workload is waiting.
     pub cause: Cause,
-    /// The same as a sentence.
+    /// The cause as a human-readable sentence.
     pub reason: String,
 }
 
-/// What a workload waits for.
+/// Why a workload is waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// It has no room, or is behind one that has none. More workers would help.
+    /// There is no capacity for this workload, or for one ahead of it. More workers would help.
     Capacity,
-    /// Its project has used its quota.
+    /// The project has used up its quota.
     Quota,
-    /// Its project has used its budget.
+    /// The project has used up its budget.
     Budget,
-    /// Something that ends by itself, such as a checkpoint that another job saves.
+    /// A temporary condition, such as another job saving a checkpoint.
     Soon,
 }
 
-/// What a project uses.
+/// A project's quota and current resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Share {
-    /// Its name.
+    /// The project's name.
     pub project: String,
-    /// Its quota.
+    /// The project's quota.
     pub quota: Quota,
-    /// The processor cores that count for its quota.
+    /// The CPU cores that count towards the quota.
     pub cpus: f64,
-    /// Its GPUs.
+    /// Number of GPUs in use.
     pub gpus: u64,
-    /// Its workloads that run.
+    /// Number of running workloads.
     pub running: u32,
-    /// Those that wait.
+    /// Number of waiting workloads.
     pub waiting: u32,
 }
 
@@ -313,7 +314,7 @@ mod tests {
             ("host_labels = { zone = \"a\\nb\" }", "`zone=a\\nb` is not a label"),
         ] {
             let error = toml::from_str::<Queueing>(text).expect("parses").check().expect_err(text);
-            assert!(error.starts_with(expected), "{error}");
+            assert!(error.to_string().starts_with(expected), "{error}");
         }
     }
 }

@@ -1,5 +1,6 @@
-//! What a request of SageMaker's API says about the tags, time limits and outputs of its job or command. This is not in
-//! `frontends/sagemaker`, because the commands of earlier releases have only the request, and are upgraded with it.
+//! Extracts the tags, time limits and outputs of a job or command from a SageMaker API request.
+//! This is not in `frontends/sagemaker`, because commands from earlier releases store only the
+//! request, and are upgraded from it.
 
 use std::collections::BTreeMap;
 
@@ -18,28 +19,29 @@ const LIMITS: [(&str, Limit); 3] = [
     ("MaxPendingTimeInSeconds", Limit::UntilStart),
 ];
 
-/// What a job has if `CreateTrainingJob` has made it. The fields mean the same as those of a command.
+/// The extra settings of a job created by `CreateTrainingJob`. The fields mean the same as a
+/// command's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Requested {
     /// The request.
     pub request: Value,
-    /// How the addresses of its channels select objects.
+    /// How each channel's URI selects objects.
     pub selections: BTreeMap<String, Selection>,
-    /// Where its model is published.
+    /// Where the job's model is published.
     pub outputs: Vec<Output>,
-    /// It is stopped when it reaches one of them.
+    /// The job is stopped when it reaches one of these time limits.
     pub limits: BTreeMap<Limit, Span>,
-    /// The machine that each rank would like.
+    /// The preferred instance type of each rank.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
-    /// Something to say in front of its output.
+    /// A note to print before the job's output.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
 impl Requested {
-    /// The same with the limits and outputs of this request.
+    /// Stores the request, and takes the limits and outputs from it.
     #[must_use]
     pub fn with_request(self, request: Value) -> Self {
         let mut outputs = of_training(&request);
@@ -48,13 +50,13 @@ impl Requested {
     }
 }
 
-/// The tags of a request.
+/// Returns a request's tags.
 pub fn tags(request: &Value) -> BTreeMap<String, String> {
     let tag = |tag: &Value| (text(&tag["Key"]).to_owned(), text(&tag["Value"]).to_owned());
     request["Tags"].as_array().into_iter().flatten().map(tag).collect()
 }
 
-/// Its time limits.
+/// Returns a request's time limits.
 pub fn limits(request: &Value) -> BTreeMap<Limit, Span> {
     let limit = |(member, limit): (&str, Limit)| {
         Some((limit, Span::seconds(request["StoppingCondition"][member].as_u64()?)))
@@ -62,7 +64,7 @@ pub fn limits(request: &Value) -> BTreeMap<Limit, Span> {
     LIMITS.into_iter().filter_map(limit).collect()
 }
 
-/// What it publishes.
+/// Returns the outputs that a training or processing request publishes.
 pub fn outputs(request: &Value) -> Vec<Output> {
     if request["ProcessingJobName"].is_string() {
         of_processing(request)
@@ -78,17 +80,20 @@ fn of_training(request: &Value) -> Vec<Output> {
         true => (Form::Objects, ""),
         false => (Form::Archive, ".tar.gz"),
     };
+
     let name = text(&request["TrainingJobName"]);
     let result = |(folder, when): (&str, When)| {
         let uri = format!("{path}/{name}/output/{folder}{suffix}");
         Output { folder: folder.into(), uri, form, when }
     };
+
     let mirror = request["CheckpointConfig"]["S3Uri"].as_str().map(|uri| Output {
         folder: SAVED_CHECKPOINTS.into(),
         uri: uri.into(),
         form: Form::Mirror,
         when: When::Continuously,
     });
+
     let results = [(SAVED_MODEL, When::UnlessFailed), (SAVED_OUTPUT, When::AtEnd)];
     results.into_iter().map(result).chain(mirror).collect()
 }

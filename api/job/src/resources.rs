@@ -1,5 +1,5 @@
-//! Processors, memory and GPUs: [`HostResources`] are those of a host, [`TaskResources`] those that a task
-//! needs, and [`GrantedResources`] those that it gets, with the ids of the GPUs.
+//! CPUs, memory and GPUs. [`HostResources`] is what a host has, [`TaskResources`] is what a task
+//! needs, and [`GrantedResources`] is what the task gets, including GPU ids.
 
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -12,23 +12,24 @@ use crate::units::ByteSize;
 /// Smallest memory limit of a task. No process can start with less.
 pub const TASK_MEMORY_MIN: ByteSize = ByteSize(1 << 20);
 
-/// The resources of a host for all tasks together.
+/// The total resources that a host offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostResources {
-    /// Number of processor cores; 0: not known.
+    /// Number of CPU cores, or 0 if unknown.
     pub cpus: u32,
-    /// Main memory; 0: not known.
+    /// Main memory, or 0 if unknown.
     pub memory: ByteSize,
-    /// Its GPUs.
+    /// The host's GPUs.
     pub gpus: Vec<Gpu>,
-    /// The address at which tasks on other hosts reach its tasks; absent: it is the only host.
+    /// The address at which other hosts reach this host's tasks. `None` if it is the only host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
-    /// The labels by which workloads can ask for it.
+    /// The labels by which workloads can select this host.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Further slots, only for replicas and apps that ask for no processors, memory or GPUs; 0: these use the worker's slots.
+    /// Extra slots reserved for replicas and apps that request no CPUs, memory or GPUs. With 0,
+    /// those use the worker's regular slots.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub endpoint_slots: u32,
 }
@@ -36,12 +37,12 @@ pub struct HostResources {
 /// One GPU of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {
-    /// Its id on the host, as in `CUDA_VISIBLE_DEVICES`.
+    /// The GPU's id on the host, as in `CUDA_VISIBLE_DEVICES`.
     pub id: u32,
-    /// Its model, such as "NVIDIA H200"; empty: not known.
+    /// The model, such as "NVIDIA H200". Empty if unknown.
     #[serde(default)]
     pub kind: String,
-    /// Its memory; 0: not known.
+    /// The GPU's memory, or 0 if unknown.
     #[serde(default)]
     pub memory: ByteSize,
 }
@@ -87,7 +88,7 @@ impl From<GpuKind> for String {
 }
 
 impl GpuList {
-    /// The GPUs, numbered from 0.
+    /// Returns the GPUs, numbered from 0.
     pub fn gpus(&self) -> Vec<Gpu> {
         match self {
             Self::Count(count) => {
@@ -105,10 +106,10 @@ impl GpuList {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TaskResources {
-    /// Number of processor cores, such as 0.5; absent: no limit.
+    /// Number of CPU cores, such as 0.5. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus: Option<f64>,
-    /// Main memory; a task that uses more is killed; absent: no limit.
+    /// The main memory limit, if any. A task that uses more is killed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<ByteSize>,
     /// Number of GPUs, which no other task uses.
@@ -118,7 +119,7 @@ pub struct TaskResources {
 /// Invalid resources of a task.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum ResourcesError {
-    /// Not a valid number of processor cores.
+    /// Not a valid number of CPU cores.
     #[error("cpus = {0}: expected a number above 0, such as 0.5 or 4")]
     Cpus(f64),
     /// Too little memory.
@@ -127,7 +128,7 @@ pub enum ResourcesError {
 }
 
 impl TaskResources {
-    /// Checks the values.
+    /// Checks that the CPU and memory limits are usable.
     pub fn validate(&self) -> Result<(), ResourcesError> {
         if let Some(cpus) = self.cpus.filter(|cpus| !cpus.is_finite() || *cpus <= 0.0) {
             return Err(ResourcesError::Cpus(cpus));
@@ -139,36 +140,38 @@ impl TaskResources {
     }
 }
 
-/// What an instance type of SageMaker has.
+/// The hardware of a SageMaker instance type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceSize {
-    /// Number of processors.
+    /// Number of CPUs.
     pub cpus: NonZeroU32,
     /// Main memory.
     pub memory: ByteSize,
     /// Number of GPUs.
     #[serde(default)]
     pub gpus: u32,
-    /// The name of its other accelerator, such as "Trainium".
+    /// The name of a non-GPU accelerator, such as "Trainium".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accelerator: Option<String>,
 }
 
 impl InstanceSize {
-    /// The memory of a host that counts as large enough. A host reports less than it has, because the kernel keeps some.
+    /// Returns the least memory that a host must report to count as large enough. Hosts report less
+    /// than they have, because the kernel reserves some.
     pub fn memory_needed(&self) -> ByteSize {
         ByteSize(self.memory.0 / 10 * 9)
     }
 }
 
-/// The machine that a task would like. Unlike [`TaskResources`], it is no limit, and a task does not wait for it.
+/// The instance type that a task prefers. Unlike [`TaskResources`], it is not a limit, and a task
+/// does not wait for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Instance {
-    /// Its type, such as "ml.g5.xlarge".
+    /// The type's name, such as "ml.g5.xlarge".
     pub name: String,
-    /// What the type has.
+    /// The type's hardware.
     pub size: InstanceSize,
 }
 
@@ -176,13 +179,13 @@ pub struct Instance {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GrantedResources {
-    /// Number of processor cores; absent: no limit.
+    /// Number of CPU cores. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus: Option<f64>,
-    /// Main memory; absent: no limit.
+    /// Main memory. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<ByteSize>,
-    /// Ids of its GPUs.
+    /// The ids of the assigned GPUs.
     pub gpus: Vec<u32>,
 }
 
@@ -196,15 +199,18 @@ mod tests {
         struct Worker {
             gpus: GpuList,
         }
+
         let parse = |text: &str| toml::from_str::<Worker>(&format!("gpus = {text}"));
         let gpus = |text| parse(text).expect("parses").gpus.gpus();
         let gpu =
             |id, kind: &str, gib: u64| Gpu { id, kind: kind.into(), memory: ByteSize(gib << 30) };
+
         assert_eq!(gpus("2"), [gpu(0, "", 0), gpu(1, "", 0)]);
         assert_eq!(
             gpus(r#"["H200:141GiB", "L4: 24GiB"]"#),
             [gpu(0, "H200", 141), gpu(1, "L4", 24)]
         );
+
         for bad in ["-1", "\"H200:141GiB\"", "[\"H200\"]", "[\":1GiB\"]"] {
             let error = parse(bad).expect_err(bad).to_string();
             assert!(error.contains("expected a number of GPUs, or a list such as"), "{error}");
@@ -216,10 +222,12 @@ mod tests {
         let ask = |text: &str| toml::from_str::<TaskResources>(text).expect("parses").validate();
         assert_eq!(ask(""), Ok(()));
         assert_eq!(ask("cpus = 0.5\nmemory = \"1MiB\"\ngpus = 2"), Ok(()));
+
         for cpus in ["0.0", "-1.0", "inf", "nan"] {
             let error = ask(&format!("cpus = {cpus}")).expect_err(cpus).to_string();
             assert!(error.ends_with("expected a number above 0, such as 0.5 or 4"), "{error}");
         }
+
         let error = ask("memory = \"1023KiB\"").expect_err("too little").to_string();
         assert_eq!(error, "memory = \"1023KiB\": expected at least \"1MiB\"");
     }

@@ -1,28 +1,28 @@
-//! Settings and JSON fields of earlier releases that the program no longer needs. The settings are
-//! still accepted and the fields are still printed, so that users' files and scripts keep working.
+//! Settings and JSON fields from earlier releases that are no longer needed. The settings are still
+//! accepted and the fields are still printed, so that users' files and scripts keep working.
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-/// Why the order of sums cannot be chosen.
+/// Explains why the reduction order is no longer configurable.
 pub const ONE_ORDER: &str = "sums always use the deterministic order";
-/// Why the algorithm of a collective operation cannot be chosen.
+/// Explains why the collective algorithm is no longer configurable.
 pub const ONE_ALGORITHM: &str =
     "the algorithm of each collective operation is chosen automatically";
 
 /// A key of cluster.toml or job.toml that has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Its section.
+    /// The TOML section.
     pub section: &'static str,
-    /// Its key.
+    /// The key within the section.
     pub key: &'static str,
-    /// What happens instead.
+    /// Explains what happens instead.
     pub why: &'static str,
 }
 
-/// All such keys. Each has a field of type [`Retired`].
+/// All retired keys. Each has a field of type [`RetiredValue`].
 pub const SETTINGS: [Setting; 3] = [
     Setting { section: "worker", key: "algorithms", why: ONE_ALGORITHM },
     Setting { section: "parallel", key: "reduction", why: ONE_ORDER },
@@ -33,8 +33,8 @@ pub const SETTINGS: [Setting; 3] = [
     },
 ];
 
-/// The value of a [`Setting`]: anything is accepted, and nothing is kept. Such a field must not be
-/// serialized, because a coordinator of the release 2e51e9c would refuse it.
+/// The value of a [`RetiredSetting`]: anything is accepted and then discarded. Such a field must
+/// not be serialized, because a coordinator of release 2e51e9c would refuse it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retired;
 
@@ -44,7 +44,7 @@ impl<'de> Deserialize<'de> for Retired {
     }
 }
 
-/// A job, an endpoint or a command as JSON, with the fields that earlier releases had.
+/// Serializes a job, endpoint or command, adding the fields that earlier releases had.
 pub fn workload(record: &impl Serialize) -> Value {
     let mut document = serde_json::to_value(record).unwrap_or_default();
     let mut add = |object: &str, key: &str, value: Value| {
@@ -54,7 +54,8 @@ pub fn workload(record: &impl Serialize) -> Value {
     };
     add("/spec/parallel", "reduction", "deterministic".into());
     add("/spec/recovery", "join_behind_above", Value::Null);
-    // An endpoint had one replica.
+
+    // Endpoints used to have a single replica.
     if document.pointer("/spec/listen").is_some() && document["status"].is_object() {
         let replicas = document["status"]["replicas"].as_object();
         let first = replicas.and_then(|replicas| replicas.values().next().cloned());
@@ -63,7 +64,7 @@ pub fn workload(record: &impl Serialize) -> Value {
     document
 }
 
-/// A worker as JSON, with the fields that earlier releases had.
+/// Serializes a worker, adding the fields that earlier releases had.
 pub fn worker(view: &impl Serialize) -> Value {
     let mut document = serde_json::to_value(view).unwrap_or_default();
     if let Value::Object(fields) = &mut document {

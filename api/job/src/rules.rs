@@ -1,6 +1,7 @@
-//! Rules that watch a job or command: their settings, and what they have found. Workers judge the points
-//! (`worker/src/rules`), and the leader records the results.
+//! Rules that monitor a job or command for training problems: their settings and verdicts. Workers
+//! evaluate the metric points (`worker/src/rules`), and the leader records the results.
 
+mod error;
 mod marks;
 mod verdict;
 
@@ -8,22 +9,25 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::error::RuleError;
 pub use self::marks::{MARKS_MAX, Mark, Marks};
 pub use self::verdict::{RuleState, Verdict};
 use crate::document;
 use crate::units::Span;
 
-/// Most rules of a job: SageMaker allows 20 of each of its two sorts.
+/// Maximum number of rules per job. SageMaker allows 20 of each of its two rule types.
 pub const RULES_MAX: usize = 40;
 /// Longest name of a rule or of its metric, in bytes.
 const NAME_BYTES_MAX: usize = 256;
-/// The bounds of `time`.
-const TIMES: (Span, Span) = (Span::seconds(1), Span::seconds(7 * 86_400));
+/// The lower bound of a rule's `time`.
+const TIME_MIN: Span = Span::seconds(1);
+/// The upper bound of a rule's `time`.
+const TIME_MAX: Span = Span::seconds(7 * 86_400);
 
-/// Rules by their names.
+/// Rules, keyed by name.
 pub type Rules = BTreeMap<String, Rule>;
 
-/// What a rule looks for.
+/// The problem that a rule looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Check {
@@ -41,16 +45,16 @@ pub enum Check {
     VanishingGradient,
     /// The gradient is far larger than at first.
     ExplodingGradient,
-    /// Nothing happens.
+    /// The workload makes no progress.
     Stall,
-    /// A process hardly uses a processor.
+    /// A process hardly uses the CPU.
     IdleCpu,
     /// A GPU is hardly used.
     IdleGpu,
 }
 
 impl Check {
-    /// Each with its name, and the settings that it has besides `check` and `stop`.
+    /// Every check, with its name and the settings it accepts besides `check` and `stop`.
     const ALL: [(Self, &str, &str); 10] = [
         (Self::LossNotDecreasing, "loss-not-decreasing", "metric after window percent"),
         (Self::Overfitting, "overfitting", "metric train_metric after patience percent"),
@@ -64,8 +68,9 @@ impl Check {
         (Self::IdleGpu, "idle-gpu", "time percent"),
     ];
 
-    fn entry(self) -> (Self, &'static str, &'static str) {
-        Self::ALL[self as usize]
+    fn setting_names(self) -> impl Iterator<Item = &'static str> {
+        let (_, _, names) = Self::ALL[self as usize];
+        names.split(' ')
     }
 }
 
@@ -75,25 +80,25 @@ crate::displayed_as_written!(Check);
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table such as { stop = true }")]
 pub struct Rule {
-    /// What it looks for; absent: the check that has the rule's name.
+    /// The problem to look for. Defaults to the check that has the rule's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check: Option<Check>,
-    /// Whether it stops the job when it finds something. Otherwise it only reports.
+    /// Whether to stop the job when the rule triggers, rather than only report it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stop: bool,
-    /// The metric that it watches; absent: it chooses one by the names.
+    /// The metric to watch. By default, one is chosen from the metric names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metric: Option<String>,
-    /// The training loss, with which it compares.
+    /// The training loss metric to compare with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub train_metric: Option<String>,
-    /// It ignores the values up to this step.
+    /// Values up to this step are ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<u64>,
-    /// Fewest values of which it takes a mean.
+    /// The minimum number of values to average.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<u64>,
-    /// Number of bad values in a row that make a finding.
+    /// Number of consecutive bad values that trigger the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub patience: Option<u64>,
     /// A limit in percent.
@@ -111,8 +116,8 @@ impl Rule {
     /// Reads `NAME` or `NAME:KEY=VALUE,…`, where `stop` needs no value.
     ///
     /// # Errors
-    /// If it is no valid rule.
-    pub fn parse(text: &str) -> Result<(String, Self), String> {
+    /// Fails if the string is not a valid rule.
+    pub fn parse(text: &str) -> Result<(String, Self), RuleError> {
         let (name, settings) = text.split_once(':').unwrap_or((text, ""));
         let setting = |text: &str| {
             let (key, value) = text.split_once('=').unwrap_or((text, "true"));
@@ -120,47 +125,57 @@ impl Rule {
             let typed = value.parse::<toml::Value>().ok().filter(|_| !key.ends_with("metric"));
             (key.to_owned(), typed.unwrap_or_else(|| value.into()))
         };
+
         let table: toml::Table =
             settings.split(',').filter(|it| !it.trim().is_empty()).map(setting).collect();
-        let rule: Self = document::from_table(table, name).map_err(|error| error.to_string())?;
-        rule.validate(name).map_err(|problem| format!("`{name}`: {problem}"))?;
+        let rule: Self = document::from_table(table, name)?;
+        rule.validate(name).map_err(|problem| RuleError::InOption {
+            name: name.to_owned(),
+            problem: Box::new(problem),
+        })?;
         Ok((name.to_owned(), rule))
     }
 
-    /// What it looks for if it has this name.
+    /// Returns the rule's explicit check, or else the check called `name`.
     pub fn check_of(&self, name: &str) -> Option<Check> {
-        self.check.or_else(|| Some(Check::ALL.iter().find(|entry| entry.1 == name)?.0))
+        self.check.or_else(|| {
+            Check::ALL
+                .into_iter()
+                .find_map(|(check, check_name, _)| (check_name == name).then_some(check))
+        })
     }
 
     /// # Errors
     /// If a setting is out of range, or would have no effect.
-    pub fn validate(&self, name: &str) -> Result<(), String> {
+    pub fn validate(&self, name: &str) -> Result<(), RuleError> {
         let names = [Some(name), self.metric.as_deref(), self.train_metric.as_deref()];
         if !names.into_iter().flatten().all(is_name) {
-            return Err(format!(
-                "expected names of 1 to {NAME_BYTES_MAX} bytes without control characters"
-            ));
+            return Err(RuleError::InvalidName);
         }
+
         let Some(check) = self.check_of(name) else {
-            let unknown = document::unknown("rule", name, &Check::ALL.map(|entry| entry.1));
-            return Err(format!("{unknown}; a rule with a name of your own needs `check`"));
+            return Err(RuleError::UnknownRule { name: name.to_owned() });
         };
+
         for (key, value) in [("percent", self.percent), ("threshold", self.threshold)] {
             if let Some(value) = value.filter(|value| !(0.0..f64::INFINITY).contains(value)) {
-                return Err(format!("{key} = {value}: expected a number of at least 0"));
+                return Err(RuleError::InvalidNumber { key, value });
             }
         }
         if self.window == Some(0) || self.patience == Some(0) {
-            return Err("window and patience must be at least 1".into());
+            return Err(RuleError::ZeroWindowOrPatience);
         }
-        if let Some(time) = self.time.filter(|time| !(TIMES.0..=TIMES.1).contains(time)) {
-            return Err(format!("time = {time}: expected {} to {}", TIMES.0, TIMES.1));
+        if let Some(time) = self.time.filter(|time| !(TIME_MIN..=TIME_MAX).contains(time)) {
+            return Err(RuleError::TimeOutOfRange { time });
         }
-        let own: Vec<&str> = check.entry().2.split(' ').chain(["stop"]).collect();
-        let set = serde_json::json!(Self { check: None, ..self.clone() });
-        let mut keys = set.as_object().into_iter().flat_map(|set| set.keys());
-        match keys.find(|key| !own.contains(&key.as_str())) {
-            Some(key) => Err(format!("{check} has no `{key}` (it has: {})", own.join(", "))),
+
+        let allowed_keys: Vec<&str> = check.setting_names().chain(["stop"]).collect();
+        let settings = serde_json::json!(Self { check: None, ..self.clone() });
+        let mut keys = settings.as_object().into_iter().flat_map(|object| object.keys());
+        match keys.find(|key| !allowed_keys.contains(&key.as_str())) {
+            Some(key) => {
+                Err(RuleError::UnsupportedSetting { check, key: key.clone(), allowed_keys })
+            }
             None => Ok(()),
         }
     }
@@ -170,30 +185,32 @@ fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-/// What a worker looks for in the points of a process.
+/// The conditions that a worker watches for in a process's metric points.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Watch {
     /// The rules of the workload.
     pub rules: Rules,
-    /// The values that its owner needs at once.
+    /// The metric values that the workload's owner needs immediately.
     pub marks: Option<Marks>,
 }
 
 impl Watch {
-    /// Whether there is nothing to look for.
+    /// Returns whether there is nothing to watch for.
     pub fn is_empty(&self) -> bool {
         self.rules.is_empty() && self.marks.is_none()
     }
 
     /// # Errors
-    /// If a rule or the marks are not valid.
-    pub fn validate(&self) -> Result<(), String> {
+    /// Fails if a rule or the milestone schedule is invalid.
+    pub fn validate(&self) -> Result<(), RuleError> {
         if self.rules.len() > RULES_MAX {
-            return Err(format!("{} rules, expected at most {RULES_MAX}", self.rules.len()));
+            return Err(RuleError::TooManyRules { count: self.rules.len() });
         }
+
         for (name, rule) in &self.rules {
-            let named = |problem| format!("rules.{}: {problem}", name.escape_debug());
+            let named =
+                |problem| RuleError::InTable { name: name.clone(), problem: Box::new(problem) };
             rule.validate(name).map_err(named)?;
         }
         self.marks.iter().try_for_each(Marks::validate)
@@ -215,9 +232,9 @@ mod tests {
     fn an_option_says_the_same_as_a_table() {
         let table = "check = 'stall'\nmetric = 'train:1'\ntime = '5m'\nstop = true";
         let parsed = Rule::parse("slow:check=stall, metric=train:1,time=5m,stop");
-        assert_eq!(parsed, Ok(("slow".into(), toml::from_str(table).expect("a rule"))));
+        assert_eq!(parsed.ok(), Some(("slow".into(), toml::from_str(table).expect("a rule"))));
         let percent = Rule::parse("idle-gpu:percent=70").map(|(_, rule)| rule.percent);
-        assert_eq!(percent, Ok(Some(70.0)));
+        assert_eq!(percent.ok(), Some(Some(70.0)));
     }
 
     #[test]
@@ -232,7 +249,7 @@ mod tests {
             ("not-finite:metric=", "expected names"),
             ("", "expected names"),
         ] {
-            let error = Rule::parse(text).expect_err(text);
+            let error = Rule::parse(text).expect_err(text).to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

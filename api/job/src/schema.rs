@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use self::constructors::{boolean, channel, choice, float, ignored, integer, metric, text};
 use crate::document::unknown;
 
-/// The value of a hyperparameter that the algorithm chooses.
+/// The hyperparameter value that lets the algorithm choose.
 pub const AUTO: &str = "auto";
 
 /// A hyperparameter's value.
@@ -24,7 +24,7 @@ pub enum Value {
     Integer(i64),
     /// A number.
     Float(f64),
-    /// A text.
+    /// A string.
     Text(String),
 }
 
@@ -66,7 +66,7 @@ pub enum Kind {
         /// The legal values.
         options: Vec<String>,
     },
-    /// Any text, such as a path.
+    /// Any string, such as a path.
     Text,
 }
 
@@ -78,16 +78,17 @@ pub struct Hyperparameter {
     /// Type and range.
     #[serde(flatten)]
     pub kind: Kind,
-    /// Its value if the job does not set it.
+    /// The value used if the job does not set one.
     pub default: Value,
-    /// One sentence.
+    /// A one-sentence description.
     pub description: String,
     /// Whether automatic tuning may change it.
     pub tunable: bool,
     /// Whether a job must set it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub required: bool,
-    /// Whether it has no effect here. Any value is accepted, and the log names it.
+    /// Whether Cohort ignores this hyperparameter. If so, any value is accepted and the log
+    /// mentions it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignored: bool,
 }
@@ -99,9 +100,10 @@ pub struct ChannelSchema {
     pub name: String,
     /// Whether a job must have it.
     pub required: bool,
-    /// Accepted content types. The first is used if neither the job nor the file name tells the type.
+    /// Accepted content types. The first is the default if neither the job nor the file name
+    /// indicates one.
     pub content_types: Vec<String>,
-    /// One sentence.
+    /// A one-sentence description.
     pub description: String,
 }
 
@@ -122,7 +124,7 @@ pub struct MetricSchema {
     pub name: String,
     /// Whether small or large values are better.
     pub direction: Direction,
-    /// One sentence.
+    /// A one-sentence description.
     pub description: String,
 }
 
@@ -131,7 +133,7 @@ pub struct MetricSchema {
 pub struct AlgorithmSchema {
     /// The value of `algorithm` in job.toml.
     pub name: String,
-    /// One sentence.
+    /// A one-sentence description.
     pub description: String,
     /// The hyperparameters.
     pub hyperparameters: Vec<Hyperparameter>,
@@ -141,19 +143,19 @@ pub struct AlgorithmSchema {
     pub metrics: Vec<MetricSchema>,
     /// Content types of requests to the served model.
     pub request_types: Vec<String>,
-    /// What trains it.
+    /// The engine that runs the training.
     #[serde(default)]
     pub engine: Engine,
 }
 
-/// What trains an algorithm.
+/// The engine that runs an algorithm's training.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Engine {
-    /// Ranks train a neural network. The job file sets the batch and the end.
+    /// Ranks train a neural network. The job file sets the batch size and stop conditions.
     #[default]
     Network,
-    /// Ranks run a learner. Its hyperparameters set the batch and the end.
+    /// Ranks run a learner, whose hyperparameters set the batch size and stop conditions.
     Learner,
     /// A command runs a library.
     Library,
@@ -170,7 +172,7 @@ pub enum SchemaError {
     Value {
         /// The hyperparameter.
         name: String,
-        /// Its value.
+        /// The invalid value.
         found: String,
         /// The valid values.
         expected: String,
@@ -201,9 +203,9 @@ pub enum SchemaError {
     ContentType {
         /// The channel.
         channel: String,
-        /// Its content type.
+        /// The channel's content type.
         found: String,
-        /// The accepted ones.
+        /// The accepted content types.
         accepted: Vec<String>,
     },
 }
@@ -223,7 +225,7 @@ impl Kind {
     fn accept(&self, value: &Value) -> Option<Value> {
         match (self, value) {
             (Self::Bool, Value::Bool(_)) | (Self::Text, Value::Text(_)) => Some(value.clone()),
-            // Such as the number of a column.
+            // For example, a column given by its index.
             (Self::Text, Value::Integer(v)) => Some(Value::Text(v.to_string())),
             (Self::Integer { min, max }, Value::Integer(v)) if (min..=max).contains(&v) => {
                 Some(value.clone())
@@ -245,7 +247,7 @@ impl Kind {
 }
 
 impl AlgorithmSchema {
-    /// All hyperparameters, with the values of the job or the defaults.
+    /// Returns all hyperparameters, with the job's values or the defaults.
     pub fn resolve(
         &self,
         given: &BTreeMap<String, Value>,
@@ -255,6 +257,7 @@ impl AlgorithmSchema {
             let message = unknown(&format!("hyperparameter of `{}`:", self.name), name, &names);
             return Err(SchemaError::Unknown(message));
         }
+
         let mut resolved = BTreeMap::new();
         for parameter in &self.hyperparameters {
             let value = match given.get(&parameter.name) {
@@ -267,7 +270,8 @@ impl AlgorithmSchema {
                 }
                 None => &parameter.default,
             };
-            // `auto` stands for the default, except where any text is a value.
+
+            // `auto` means the default, except where any string is a valid value.
             let is_auto = matches!(value, Value::Text(text) if text == AUTO)
                 && parameter.kind != Kind::Text
                 && self.engine != Engine::Network
@@ -275,7 +279,7 @@ impl AlgorithmSchema {
             let accepted = match parameter.kind.accept(value) {
                 None if parameter.ignored => Some(value.clone()),
                 None if is_auto => Some(parameter.default.clone()),
-                // A text that can be tuned is a number or a word, such as `balanced`.
+                // A tunable string is either a number or a word such as `balanced`.
                 None if parameter.kind == Kind::Text && parameter.tunable => {
                     Some(Value::Text(value.to_string()))
                 }
@@ -288,10 +292,11 @@ impl AlgorithmSchema {
             })?;
             resolved.insert(parameter.name.clone(), accepted);
         }
+
         Ok(resolved)
     }
 
-    /// A line for each of these hyperparameters that has no effect.
+    /// Returns a warning for each hyperparameter that is set but has no effect.
     pub fn without_effect(&self, given: &BTreeMap<String, Value>) -> Vec<String> {
         let ignored =
             self.hyperparameters.iter().filter(|it| it.ignored && given.contains_key(&it.name));
@@ -312,6 +317,7 @@ impl AlgorithmSchema {
             let message = unknown(&format!("channel of `{}`:", self.name), name, &names);
             return Err(SchemaError::Unknown(message));
         }
+
         for channel in &self.channels {
             let Some(found) = given.get(&channel.name) else {
                 if channel.required {
@@ -322,6 +328,7 @@ impl AlgorithmSchema {
                 }
                 continue;
             };
+
             if let Some(content_type) = &found.content_type
                 && !channel
                     .content_types

@@ -1,4 +1,4 @@
-//! The section `[serve]` of cluster.toml.
+//! The `[serve]` section of cluster.toml.
 
 use std::net::SocketAddr;
 
@@ -6,29 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::units::{ByteSize, Span};
 
-/// Servers of models: `cluster serve` and the replicas of endpoints.
+/// Settings for model servers: `cluster serve` and endpoint replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServeSection {
     /// Address of `cluster serve`.
     pub listen: SocketAddr,
-    /// Largest number of requests that are computed together.
+    /// Maximum number of requests in a batch.
     pub batch_max: u32,
-    /// Longest time that a request waits for others to be computed together.
+    /// Maximum time that a request waits for its batch to fill.
     pub batch_wait: Span,
-    /// Largest number of waiting requests. Further ones are answered with 503.
+    /// Maximum number of waiting requests. Further ones get a 503 response.
     pub queue_max: u32,
-    /// Largest body of a request.
+    /// Maximum size of a request body.
     pub body_max: ByteSize,
-    /// Largest size of all bodies in memory. Further ones are answered with 503.
+    /// Maximum total size of the request bodies in memory. Further requests get a 503 response.
     pub queue_bytes: ByteSize,
-    /// Longest time that a request to a language model waits for its turn. Then it is answered with 503.
+    /// Maximum time that a request to a language model stays queued before it gets a 503 response.
     pub queue_wait: Span,
-    /// Memory for the keys and values of a language model's texts; 0: 1 GiB or a share of a GPU, and more for a text that needs it.
+    /// Size of a language model's KV cache. 0 means 1 GiB or a share of a GPU, and more if a
+    /// sequence needs it.
     pub cache_size: ByteSize,
     /// Time that running requests have to finish when the server stops.
     pub drain_timeout: Span,
-    /// Number of threads that compute; 0: one per processor core.
+    /// Number of compute threads. 0 means one per CPU core.
     pub threads: u32,
 }
 

@@ -1,10 +1,10 @@
-//! Numbers, times and texts as people see them, in the terminal and in the console.
+//! Formats numbers, times and strings for display in the terminal and the console.
 
 use std::time::Duration;
 
 use crate::units::now_ms;
 
-/// The first characters of a text, and a sign if there are more.
+/// Truncates a string to `chars_max` characters, and appends an ellipsis if it was longer.
 pub fn clip(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -12,7 +12,7 @@ pub fn clip(text: &str, chars_max: usize) -> String {
     }
 }
 
-/// The value of a metric: "0.9731", "7.0000e-5" or "NaN".
+/// Formats a metric value, such as "0.9731", "7.0000e-5" or "NaN".
 pub fn metric(value: f64) -> String {
     match value == 0.0 || (1e-3..1e9).contains(&value.abs()) {
         true => format!("{value:.4}"),
@@ -20,24 +20,26 @@ pub fn metric(value: f64) -> String {
     }
 }
 
-/// A cell of CSV that a spreadsheet does not take for a formula. Negative numbers stay numbers.
+/// Escapes a CSV cell so that spreadsheets do not treat it as a formula. Negative numbers stay
+/// numbers.
 pub fn csv_cell(text: &str) -> String {
     let is_number = text.starts_with('-') && text.parse().is_ok_and(f64::is_finite);
     let is_formula = text.starts_with(['\t', '\r'])
         || text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
     let quote = if is_formula && !is_number { "'" } else { "" };
+
     match text.contains([',', '"', ';', '\t', '\r', '\n']) {
         true => format!("\"{quote}{}\"", text.replace('"', "\"\"")),
         false => format!("{quote}{text}"),
     }
 }
 
-/// "3 s ago" for a time in milliseconds since the Unix epoch.
+/// Formats a Unix time in milliseconds relative to now, such as "3 s ago".
 pub fn ago(time_ms: u64) -> String {
     format!("{} ago", span(Duration::from_millis(now_ms().saturating_sub(time_ms))))
 }
 
-/// "42 s", "3 min 5 s", "2 h 10 min".
+/// Formats a duration, such as "42 s", "3 min 5 s" or "2 h 10 min".
 pub fn span(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
@@ -48,12 +50,12 @@ pub fn span(duration: Duration) -> String {
     }
 }
 
-/// Money with two decimals, or more for amounts below 1.
+/// Formats an amount of money with two decimals, or six for nonzero amounts below 1.
 pub fn amount(value: f64) -> String {
     if value == 0.0 || value.abs() >= 1.0 { format!("{value:.2}") } else { format!("{value:.6}") }
 }
 
-/// "3.4 MiB".
+/// Formats a size, such as "3.4 MiB".
 pub fn bytes(count: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
@@ -62,6 +64,7 @@ pub fn bytes(count: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
+
     if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 

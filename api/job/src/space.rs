@@ -1,5 +1,7 @@
 //! The hyperparameters that a tuning job searches, and their ranges.
 
+mod error;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
@@ -7,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::error::SpaceError;
 use crate::shown::clip;
 
 mod search;
@@ -15,16 +18,16 @@ mod tests;
 
 pub use search::{Method, Outcome, Proposal, Search, Trial};
 
-/// Most parameters of a space.
+/// Maximum number of parameters in a search space.
 pub const PARAMETERS_MAX: usize = 100;
-/// Most values of a categorical parameter.
+/// Maximum number of values of a categorical parameter.
 pub const CATEGORIES_MAX: usize = 1000;
 /// Larger integers would lose digits in the sampler.
 const INTEGER_MAX: f64 = 1e14;
 /// `auto` is logarithmic if the maximum is at least this many times the minimum.
 const LOGARITHMIC_RATIO: f64 = 100.0;
 
-/// The value of each parameter, as the program gets it.
+/// A point in a search space: each parameter's value, as passed to the training program.
 pub type Point = BTreeMap<String, String>;
 
 /// How the values of a range are spread.
@@ -32,7 +35,7 @@ pub type Point = BTreeMap<String, String>;
 pub enum Scale {
     /// Logarithmic if the range is positive and spans two powers of ten, otherwise linear.
     Auto,
-    /// Evenly.
+    /// Values are spread evenly.
     Linear,
     /// Each power of ten gets the same share.
     Log,
@@ -69,24 +72,24 @@ impl Scale {
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Interval {
-    /// The smallest.
+    /// The lower bound.
     pub min: f64,
-    /// The largest.
+    /// The upper bound.
     pub max: f64,
-    /// Never [`Scale::Auto`].
+    /// The resolved scale, which is never [`RangeScale::Auto`].
     pub scale: Scale,
-    /// Whether it has whole numbers only.
+    /// Whether the interval contains only integers.
     pub is_integer: bool,
 }
 
 impl Interval {
-    /// The ends on its scale. An integer owns the numbers that round to it.
+    /// Returns the bounds after scaling. Each integer covers all the numbers that round to it.
     fn ends(&self) -> (f64, f64) {
         let margin = if self.is_integer { 0.5 } else { 0.0 };
         (self.scale.apply(self.min - margin), self.scale.apply(self.max + margin))
     }
 
-    /// Where a number lies on the scale: from 0 to 1 if it is in the interval.
+    /// Returns a number's position on the scale, which is from 0 to 1 inside the interval.
     pub fn position(&self, number: f64) -> f64 {
         let (low, high) = self.ends();
         if low == high && number == self.min {
@@ -95,7 +98,7 @@ impl Interval {
         (self.scale.apply(number) - low) / (high - low)
     }
 
-    /// The number at a position from 0 to 1.
+    /// Returns the number at a position from 0 to 1.
     pub fn number(&self, position: f64) -> f64 {
         let (low, high) = self.ends();
         let number = match position {
@@ -103,6 +106,7 @@ impl Interval {
             1.0.. => self.max,
             _ => self.scale.undo(low + position * (high - low)),
         };
+
         // Adding 0 turns -0 into 0.
         (if self.is_integer { number.round() } else { number }).clamp(self.min, self.max) + 0.0
     }
@@ -111,13 +115,14 @@ impl Interval {
         if self.is_integer { format!("{number}") } else { format!("{number:?}") }
     }
 
-    /// The number at a position, with no more digits than the search can use.
+    /// Formats the number at a position, with no more digits than the search can use.
     fn value(&self, position: f64) -> String {
         let exact = self.number(position);
         let is_close = |number: &f64| {
             (self.min..=self.max).contains(number)
                 && (self.position(*number) - self.position(exact)).abs() < 1e-7
         };
+
         let digits = if self.is_integer { 0..0 } else { 0..16 };
         let mut rounded = digits.filter_map(|digits| format!("{exact:.digits$e}").parse().ok());
         self.text(rounded.find(is_close).unwrap_or(exact))
@@ -133,64 +138,66 @@ impl Interval {
 pub enum Range {
     /// Continuous or integer.
     Numbers(Interval),
-    /// Texts without an order.
+    /// Unordered strings.
     Categories(Vec<String>),
 }
 
 impl Range {
-    /// A range of numbers.
+    /// Creates a numeric range.
     ///
     /// # Errors
-    /// If it is empty, or does not fit its scale.
-    pub fn numbers(min: &str, max: &str, scale: Scale, is_integer: bool) -> Result<Self, String> {
+    /// Fails if the range is empty, or is invalid for its scale.
+    pub fn numbers(
+        min: &str,
+        max: &str,
+        scale: Scale,
+        is_integer: bool,
+    ) -> Result<Self, SpaceError> {
         let bound = |text: &str| match text.trim().parse::<f64>() {
             Ok(number) if is_integer && (number.fract() != 0.0 || number.abs() > INTEGER_MAX) => {
-                Err(format!("`{}` is not a whole number between -1e14 and 1e14", clip(text, 40)))
+                Err(SpaceError::InvalidInteger { bound: clip(text, 40) })
             }
             Ok(number) if number.abs() <= 1e300 => Ok(number + 0.0),
-            _ => Err(format!("`{}` is not a number between -1e300 and 1e300", clip(text, 40))),
+            _ => Err(SpaceError::InvalidNumber { bound: clip(text, 40) }),
         };
         let (min, max) = (bound(min)?, bound(max)?);
+
         let scale = match scale {
             Scale::Auto if min > 0.0 && max / min >= LOGARITHMIC_RATIO - 1e-9 => Scale::Log,
             Scale::Auto => Scale::Linear,
             other => other,
         };
+
         let interval = Interval { min, max, scale, is_integer };
         let (low, high) = (interval.text(min), interval.text(max));
         match scale {
-            _ if min > max => {
-                Err(format!("the range is empty: its minimum {low} is above its maximum {high}"))
+            _ if min > max => Err(SpaceError::EmptyRange { low, high }),
+            Scale::Log if min <= 0.0 => Err(SpaceError::NonPositiveLogRange { low }),
+            Scale::ReverseLog if is_integer => Err(SpaceError::ReverseLogIntegers),
+            Scale::ReverseLog if min < 0.0 || max >= 1.0 => {
+                Err(SpaceError::ReverseLogOutOfBounds { low, high })
             }
-            Scale::Log if min <= 0.0 => Err(format!(
-                "a logarithmic range must start above 0, not at {low}; raise the minimum or use a linear scale"
-            )),
-            Scale::ReverseLog if is_integer => {
-                Err("integers cannot have a reverse logarithmic scale".to_owned())
-            }
-            Scale::ReverseLog if min < 0.0 || max >= 1.0 => Err(format!(
-                "a reverse logarithmic range must start at 0 or above and end below 1; found {low}..{high}"
-            )),
             _ => Ok(Self::Numbers(interval)),
         }
     }
 
-    /// A choice among texts.
+    /// Creates a categorical range.
     ///
     /// # Errors
-    /// If there are none or too many, or one is there twice.
-    pub fn categories(values: Vec<String>) -> Result<Self, String> {
+    /// Fails if there are no values, too many, or duplicates.
+    pub fn categories(values: Vec<String>) -> Result<Self, SpaceError> {
         if values.is_empty() || values.len() > CATEGORIES_MAX {
-            return Err(format!("found {} values; expected 1 to {CATEGORIES_MAX}", values.len()));
+            return Err(SpaceError::CategoryCount { count: values.len() });
         }
+
         let mut seen = BTreeSet::new();
         match values.iter().find(|value| !seen.insert(*value)) {
-            Some(twice) => Err(format!("the value `{}` is listed twice", clip(twice, 40))),
+            Some(twice) => Err(SpaceError::DuplicateCategory { value: clip(twice, 40) }),
             None => Ok(Self::Categories(values)),
         }
     }
 
-    /// How many values it has, unless it is continuous.
+    /// Returns the number of values, or `None` if the range is continuous.
     pub fn count(&self) -> Option<u64> {
         match self {
             Self::Numbers(it) if it.is_integer || it.min == it.max => {
@@ -201,7 +208,7 @@ impl Range {
         }
     }
 
-    /// The value with an index below [`Range::count`].
+    /// Returns the value at an index below [`ParameterRange::value_count`].
     pub fn nth(&self, index: u64) -> String {
         match self {
             Self::Numbers(it) => it.text(it.min + index as f64),
@@ -209,7 +216,7 @@ impl Range {
         }
     }
 
-    /// The value at a position from 0 to 1.
+    /// Returns the value at a position from 0 to 1.
     pub fn value(&self, position: f64) -> String {
         match self {
             Self::Numbers(it) => it.value(position),
@@ -220,11 +227,15 @@ impl Range {
         }
     }
 
-    /// Where a value lies: from 0 to 1, or beyond for a number outside the range. Each category has the
-    /// middle of an equal share. `None` if the value has no place on this scale.
+    /// Returns a value's position from 0 to 1, or beyond for a number outside the range. Each
+    /// category sits in the middle of an equal share. Returns `None` if the value cannot be placed
+    /// on this scale.
     pub fn position(&self, value: &str) -> Option<f64> {
         match self {
-            Self::Numbers(it) => Some(it.position(value.parse().ok()?)).filter(|it| it.is_finite()),
+            Self::Numbers(interval) => {
+                let position = interval.position(value.parse().ok()?);
+                position.is_finite().then_some(position)
+            }
             Self::Categories(values) => {
                 let index = values.iter().position(|it| it == value)?;
                 Some((index as f64 + 0.5) / values.len() as f64)
@@ -234,15 +245,11 @@ impl Range {
 }
 
 impl FromStr for Range {
-    type Err = String;
+    type Err = SpaceError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let unclear = || {
-            format!(
-                "`{}` is not a range; write 0..0.5, log:1e-5..1, reverse-log:0.9..0.999, int:2..10 or adam,sgd",
-                clip(text, 60)
-            )
-        };
+    fn from_str(text: &str) -> Result<Self, SpaceError> {
+        let unclear = || SpaceError::RangeSyntax { text: clip(text, 60) };
+
         let (mut rest, mut scale, mut is_integer) = (text.trim(), None, false);
         while let Some((word, after)) = rest.split_once(':') {
             match Scale::WORDS.iter().find(|(name, _)| *name == word) {
@@ -252,6 +259,7 @@ impl FromStr for Range {
             }
             rest = after;
         }
+
         if rest.contains(',') && scale.is_none() && !is_integer {
             let values: Vec<_> = rest.split(',').map(|it| it.trim().to_owned()).collect();
             if values.iter().any(String::is_empty) {
@@ -259,6 +267,7 @@ impl FromStr for Range {
             }
             return Self::categories(values);
         }
+
         // `0...5` could end at 5 or at .5.
         match rest.split_once("..").filter(|_| !rest.contains(':') && !rest.contains("...")) {
             Some((min, max)) => Self::numbers(min, max, scale.unwrap_or(Scale::Auto), is_integer),
@@ -282,9 +291,9 @@ impl fmt::Display for Range {
 }
 
 impl TryFrom<Value> for Range {
-    type Error = String;
+    type Error = SpaceError;
 
-    fn try_from(value: Value) -> Result<Self, String> {
+    fn try_from(value: Value) -> Result<Self, SpaceError> {
         let text = |value| match value {
             Value::String(text) => text,
             other => other.to_string(),
@@ -311,16 +320,16 @@ impl From<Range> for Value {
 pub struct Space(BTreeMap<String, Range>);
 
 impl Space {
-    /// A space from texts such as `lr=log:1e-5..1`.
+    /// Parses a search space from strings such as `lr=log:1e-5..1`.
     ///
     /// # Errors
-    /// Names the parameter that is wrong.
-    pub fn parse(parameters: &[impl AsRef<str>]) -> Result<Self, String> {
+    /// The error names the invalid parameter.
+    pub fn parse(parameters: &[impl AsRef<str>]) -> Result<Self, SpaceError> {
         let mut space = Self::default();
         for text in parameters.iter().map(AsRef::as_ref) {
-            let (name, range) = text.split_once('=').ok_or_else(|| {
-                format!("found `{}`; expected NAME=RANGE, such as lr=log:1e-5..1", clip(text, 60))
-            })?;
+            let (name, range) = text
+                .split_once('=')
+                .ok_or_else(|| SpaceError::ParameterSyntax { text: clip(text, 60) })?;
             space.add(name.trim(), range.parse())?;
         }
         Ok(space)
@@ -329,32 +338,33 @@ impl Space {
     /// Adds a parameter.
     ///
     /// # Errors
-    /// That of the range with the name before it, or that the name is wrong or taken.
-    pub fn add(&mut self, name: &str, range: Result<Range, String>) -> Result<(), String> {
+    /// Fails if `range` is an error, the name is invalid or taken, or the space is full. The
+    /// message names the parameter.
+    pub fn add(&mut self, name: &str, range: Result<Range, SpaceError>) -> Result<(), SpaceError> {
         let range = match range {
             _ if name.is_empty() || name.len() > 256 || name.contains(char::is_control) => {
-                Err("a name must have 1 to 256 printable characters".to_owned())
+                Err(SpaceError::InvalidName)
             }
-            _ if self.0.contains_key(name) => Err("it has two ranges; remove one".to_owned()),
-            _ if self.0.len() == PARAMETERS_MAX => {
-                Err(format!("a search can have at most {PARAMETERS_MAX} parameters"))
-            }
+            _ if self.0.contains_key(name) => Err(SpaceError::DuplicateParameter),
+            _ if self.0.len() == PARAMETERS_MAX => Err(SpaceError::TooManyParameters),
             other => other,
         };
-        let range = range.map_err(|e| format!("parameter `{}`: {e}", clip(name, 60)))?;
+        let range = range
+            .map_err(|e| SpaceError::InParameter { name: clip(name, 60), problem: Box::new(e) })?;
+
         self.0.insert(name.to_owned(), range);
         Ok(())
     }
 
-    /// The ranges by name.
+    /// Returns the ranges, keyed by parameter name.
     pub fn ranges(&self) -> &BTreeMap<String, Range> {
         &self.0
     }
 
-    /// How many points it has, at most `u64::MAX`.
+    /// Returns the number of points in the space, saturating at `u64::MAX`.
     ///
     /// # Errors
-    /// The name of a continuous parameter.
+    /// Returns the name of a continuous parameter, if there is one.
     pub fn count(&self) -> Result<u64, &str> {
         self.0.iter().try_fold(1_u64, |product, (name, range)| {
             range.count().map(|count| product.saturating_mul(count)).ok_or(name.as_str())
@@ -363,9 +373,9 @@ impl Space {
 }
 
 impl TryFrom<BTreeMap<String, Value>> for Space {
-    type Error = String;
+    type Error = SpaceError;
 
-    fn try_from(table: BTreeMap<String, Value>) -> Result<Self, String> {
+    fn try_from(table: BTreeMap<String, Value>) -> Result<Self, SpaceError> {
         let mut space = Self::default();
         for (name, range) in table {
             space.add(&name, range.try_into())?;

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::written_as_text;
 
-/// Milliseconds since the Unix epoch.
+/// Returns the milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     Span(UNIX_EPOCH.elapsed().unwrap_or_default()).as_millis()
 }
 
-/// "1 rank", "2 ranks", "3 processes".
+/// Formats a count with its noun, such as "1 rank", "2 ranks" or "3 processes".
 pub fn count(number: impl fmt::Display, noun: &str) -> String {
     let number = number.to_string();
     let plural = if noun.ends_with('s') { "es" } else { "s" };
@@ -35,17 +35,17 @@ pub struct UnitError {
 pub struct Span(pub Duration);
 
 impl Span {
-    /// This number of seconds.
+    /// Creates a time span from seconds.
     pub const fn seconds(seconds: u64) -> Self {
         Self(Duration::from_secs(seconds))
     }
 
-    /// This number of milliseconds.
+    /// Creates a time span from milliseconds.
     pub const fn millis(millis: u64) -> Self {
         Self(Duration::from_millis(millis))
     }
 
-    /// Its whole milliseconds.
+    /// Returns the number of whole milliseconds.
     pub fn as_millis(self) -> u64 {
         u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
     }
@@ -54,7 +54,7 @@ impl Span {
 const SPAN_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-/// A number with one of these units, in the smallest of them.
+/// Parses a number followed by one of `units`, and converts it to the smallest unit.
 fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -121,6 +121,7 @@ written_as_text!(ByteSize);
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Only the binary units are used for output.
         for (unit, scale) in SIZE_UNITS[5..].iter().rev() {
             if self.0 >= *scale && self.0.is_multiple_of(*scale) {
                 return write!(f, "{}{unit}", self.0 / scale);

@@ -1,4 +1,4 @@
-//! The section `[coordinator]` of cluster.toml.
+//! The `[coordinator]` section of cluster.toml.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +13,9 @@ use crate::units::{ByteSize, Span};
 pub struct CoordinatorSection {
     /// Id of this coordinator in `members`. If its folder was lost, never use the id again.
     pub node: NodeId,
-    /// All coordinators with id and address: one, three or five. The address is an IP address or a DNS name, with a
-    /// port. After `cluster coordinator add` or `remove`, it needs only this coordinator.
+    /// The id and address of every coordinator: one, three or five. An address is an IP address or
+    /// a DNS name, with a port. After `cluster coordinator add` or `remove`, the list only needs
+    /// this coordinator.
     pub members: Vec<Member>,
     /// With an empty folder, wait for `cluster coordinator add` instead of beginning a new cluster with `members`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -32,14 +33,15 @@ pub struct CoordinatorSection {
     /// Time after which jobs and endpoints that have ended are deleted with their checkpoints and
     /// logs, such as "90d". Models are kept. "0s": never; delete them with `cluster delete`.
     pub retention: Span,
-    /// Time after which the records of what has ended move from the coordinators' log to the store. They move sooner if
-    /// there are thousands. Commands find them as before.
+    /// Time after which finished records move from the coordinators' log to the store. They move
+    /// sooner if there are thousands. Commands still find them there.
     pub archive_after: Span,
-    /// Memory for each import of a model, publication of results and load test, such as "8GiB". They run in a process
-    /// of their own, on a worker if there is one. "0B": half of the memory of that host.
+    /// Memory for each model import, result publication and load test, such as "8GiB". Each runs in
+    /// its own process, on a worker if there is one. "0B" means half of that host's memory.
     pub task_memory: ByteSize,
-    /// With roles on, a coordinator that has had no leader for so long refuses users' keys and sessions, also for
-    /// endpoints: it cannot know whether they were revoked. "0s": it never does. Default: "5m" with strict roles, else "0s".
+    /// With roles enabled, a coordinator that has had no leader for this long refuses users' keys
+    /// and sessions, even for endpoints, because it cannot know whether they were revoked. "0s"
+    /// disables this. Defaults to "5m" with strict roles, and otherwise to "0s".
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut_off_after: Option<Span>,
 }
@@ -48,14 +50,15 @@ pub struct CoordinatorSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Its id, never 0.
+    /// The coordinator's id, which is never 0.
     pub node: NodeId,
-    /// Where it listens for clients, workers and the other coordinators: an IP address or a DNS name, with a port.
+    /// Where the coordinator listens for clients, workers and its peers: an IP address or a DNS
+    /// name, with a port.
     pub address: Address,
 }
 
 impl CoordinatorSection {
-    /// The addresses of all coordinators.
+    /// Returns the addresses of all coordinators.
     pub fn addresses(&self) -> Vec<Address> {
         self.members.iter().map(|member| member.address.clone()).collect()
     }
@@ -84,6 +87,7 @@ impl CoordinatorSection {
     /// Checks the values of this section.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let fail = |message: String| Err(ConfigError::Disagreement(message));
+
         let mut nodes: Vec<NodeId> = self.members.iter().map(|m| m.node).collect();
         nodes.sort();
         nodes.dedup();
@@ -94,6 +98,7 @@ impl CoordinatorSection {
             let node = self.node.0;
             return fail(format!("coordinator.node = {node} is missing in coordinator.members"));
         }
+
         let heartbeat = self.heartbeat_interval;
         if heartbeat.0.is_zero() || heartbeat.0.saturating_mul(4) > self.election_timeout.0 {
             return fail(format!(
@@ -102,16 +107,19 @@ impl CoordinatorSection {
                 self.election_timeout
             ));
         }
+
         if self.snapshot_entries < SNAPSHOT_ENTRIES_MIN {
             return fail(format!(
                 "coordinator.snapshot_entries = {}: expected at least {SNAPSHOT_ENTRIES_MIN}",
                 self.snapshot_entries
             ));
         }
+
         Ok(())
     }
 
-    /// Checks that the members can begin a new cluster. Later their number can be even, while one is replaced.
+    /// Checks that the members can bootstrap a new cluster, which needs an odd number. Later the
+    /// number may be even, while a member is being replaced.
     pub fn validate_first(&self) -> Result<(), ConfigError> {
         if self.join || !self.members.len().is_multiple_of(2) {
             return Ok(());

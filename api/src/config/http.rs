@@ -1,4 +1,4 @@
-//! The section `[http]` of cluster.toml.
+//! The `[http]` section of cluster.toml.
 
 use std::net::SocketAddr;
 
@@ -12,24 +12,24 @@ use crate::units::Span;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HttpSection {
-    /// Address; port 0: any free port. Other hosts can only connect if `[tls]` is set, and their
-    /// clients must send the cluster's token: `Authorization: Bearer TOKEN`.
+    /// The listen address. Port 0 picks any free port. Other hosts can connect only if `[tls]` is
+    /// set, and must send the cluster token: `Authorization: Bearer TOKEN`.
     pub listen: SocketAddr,
-    /// Longest time that a request waits for a free replica. Then it is answered with 503.
+    /// Maximum time that a request waits for a free replica before it gets a 503 response.
     pub wait: Span,
-    /// More names under which browsers may open the console, such as that of a proxy. IP addresses, `localhost` and the
-    /// hosts of the coordinators are always accepted.
+    /// Extra host names under which browsers may open the console, such as a proxy's. IP addresses,
+    /// `localhost` and the coordinators' hosts are always accepted.
     pub hosts: Vec<String>,
-    /// Port at which browsers reach notebooks and labeling jobs, on the address of `listen`; 0: the port of `listen`
-    /// plus 5. If it is taken, a free one is used.
+    /// The port for notebooks and labeling jobs, on the IP address of `listen`. 0 means the
+    /// `listen` port plus 5. If the port is taken, a free one is used.
     pub apps_port: u16,
-    /// The address under which browsers reach that port; empty: the host of the console. With `*`, as in
-    /// `https://*.apps.example.org:7085`, each app gets a host name of its own.
+    /// The URL at which browsers reach `apps_port`. Defaults to the console's host. With `*`, as in
+    /// `https://*.apps.example.org:7085`, each app gets its own host name.
     pub apps_url: String,
 }
 
 impl HttpSection {
-    /// A mistake in this section.
+    /// Returns an error message if this section is invalid.
     pub(super) fn mistake(&self) -> Option<String> {
         let url = self.apps_url.trim_end_matches('/');
         let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
@@ -37,6 +37,7 @@ impl HttpSection {
         let is_origin = host
             .map(|host| host.strip_prefix("*.").unwrap_or(host))
             .is_some_and(|host| host.chars().all(is_legal));
+
         (!self.apps_url.is_empty() && !is_origin).then(|| {
             format!(
                 "http.apps_url = {:?}: expected an address without a path, such as \"https://*.apps.example.org\"",
@@ -48,7 +49,12 @@ impl HttpSection {
 
 impl Default for HttpSection {
     fn default() -> Self {
-        let (hosts, apps_port, apps_url) = Default::default();
-        Self { listen: loopback(7080), wait: Span::seconds(30), hosts, apps_port, apps_url }
+        Self {
+            listen: loopback(7080),
+            wait: Span::seconds(30),
+            hosts: Vec::new(),
+            apps_port: 0,
+            apps_url: String::new(),
+        }
     }
 }

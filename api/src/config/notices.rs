@@ -1,4 +1,5 @@
-//! The section `[worker.notices]` of cluster.toml.
+//! The `[worker.notices]` section of cluster.toml. A notice is a warning that the host is about to
+//! be reclaimed, such as a spot interruption.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::outside::{self, Forbidden};
 use crate::units::Span;
 
-/// How the worker learns that its host will be taken back; see docs/guides/spot.md.
+/// How the worker learns that its host will be reclaimed; see docs/guides/spot.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NoticesSection {
@@ -17,19 +18,21 @@ pub struct NoticesSection {
     /// For the source "file": the worker leaves when this file appears. The file may be empty or
     /// contain JSON, such as {"deadline_seconds": 120, "reason": "maintenance"}.
     pub file: PathBuf,
-    /// The second place of a relative `file`. It is no setting: loading cluster.toml fills it in.
+    /// The second location to watch if `file` is relative. Not a user setting: it is filled in when
+    /// cluster.toml is loaded.
     #[serde(skip)]
     pub file_next_to_config: Option<PathBuf>,
-    /// Metadata server to ask, such as "http://127.0.0.1:8099"; empty: the provider's own.
+    /// The metadata server to poll, such as "http://127.0.0.1:8099". Defaults to the provider's
+    /// own.
     pub endpoint: String,
-    /// Time between two looks.
+    /// The polling interval.
     pub interval: Span,
-    /// Whether the worker leaves after a rebalance recommendation from AWS; false: it only gets no
-    /// new tasks.
+    /// Whether the worker leaves after a rebalance recommendation from AWS. If not, it only stops
+    /// getting new tasks.
     pub act_on_rebalance: bool,
 }
 
-/// Where to learn that the host will be taken back.
+/// A source of notices that the host will be reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NoticeSource {
@@ -57,23 +60,25 @@ impl Default for NoticesSection {
 }
 
 impl NoticesSection {
-    /// Refuses the metadata server of a cloud if this process is offline, unless `endpoint` names it.
+    /// In offline mode, refuses to poll a cloud's metadata server unless `endpoint` names it.
     pub fn check_offline(&self) -> Result<(), Forbidden> {
         let asks_cloud = self.sources.iter().any(|source| *source != NoticeSource::File);
         if !asks_cloud || !self.endpoint.is_empty() {
             return Ok(());
         }
+
         outside::check(
             "the metadata server for worker.notices.sources",
             "name it with worker.notices.endpoint = \"http://169.254.169.254\", or remove the source",
         )
     }
 
-    /// A mistake in this section.
+    /// Returns an error message if this section is invalid.
     pub(super) fn mistake(&self) -> Option<String> {
         let asks_file = self.sources.contains(&NoticeSource::File);
         let has_file = !self.file.as_os_str().is_empty();
         let clouds = self.sources.iter().filter(|source| **source != NoticeSource::File).count();
+
         if asks_file && !has_file {
             Some(
                 "worker.notices.sources contains \"file\", but worker.notices.file is empty: set it \

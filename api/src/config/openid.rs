@@ -1,4 +1,4 @@
-//! The section `[openid]` of cluster.toml.
+//! The `[openid]` section of cluster.toml.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,22 +10,24 @@ use crate::caller::Role;
 use crate::ids::{Name, Secret};
 use crate::units::Span;
 
-/// Sign-in to the console with OpenID Connect. The same on all coordinators.
+/// Console sign-in with OpenID Connect. Must be the same on all coordinators.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct OpenIdSection {
-    /// The provider, exactly as it names itself, such as `https://id.example.org/realms/lab`; empty: there is none.
+    /// The provider's exact issuer URL, such as `https://id.example.org/realms/lab`. Empty if there
+    /// is no provider.
     pub issuer: String,
-    /// The name under which the console is registered there.
+    /// The client id under which the console is registered with the provider.
     pub client_id: String,
-    /// Its secret; without this line, it is a public client.
+    /// The client secret. Without one, the console is a public client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<Secret>,
-    /// The authority of the provider's certificate; empty: those that this host trusts.
+    /// The CA of the provider's certificate. Defaults to the CAs that this host trusts.
     pub ca: PathBuf,
-    /// The address of the console, such as `https://ml.example.org`; empty: the one that the browser has opened.
+    /// The console's URL, such as `https://ml.example.org`. Defaults to the URL that the browser
+    /// opened.
     pub console_url: String,
-    /// What is asked for besides `openid`.
+    /// The scopes to request in addition to `openid`.
     pub scopes: Vec<String>,
     /// The claim that lists a person's groups.
     pub groups_claim: String,
@@ -37,28 +39,29 @@ pub struct OpenIdSection {
 
 impl Default for OpenIdSection {
     fn default() -> Self {
-        let (issuer, client_id, client_secret, ca, console_url, roles) = Default::default();
         Self {
-            issuer,
-            client_id,
-            client_secret,
-            ca,
-            console_url,
+            issuer: String::new(),
+            client_id: String::new(),
+            client_secret: None,
+            ca: PathBuf::new(),
+            console_url: String::new(),
             scopes: vec!["profile".into(), "email".into()],
             groups_claim: "groups".into(),
             session: Span::seconds(12 * 3_600),
-            roles,
+            roles: BTreeMap::new(),
         }
     }
 }
 
 impl OpenIdSection {
-    /// Whether it has the defaults. Then it is not written, so earlier releases can read the file.
+    /// Returns whether the section has only defaults. It is then not serialized, so that earlier
+    /// releases can read the file.
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Reads one of the roles of a group. The project of an administrator is empty.
+    /// Parses `PROJECT=ROLE` or `administrator`. For an administrator, the returned project is
+    /// empty.
     pub fn grant(text: &str) -> Option<(&str, Role)> {
         let (project, role) = text.split_once('=').unwrap_or(("", text));
         let (project, role) = (project.trim(), role.trim().parse::<Role>().ok()?);
@@ -69,7 +72,8 @@ impl OpenIdSection {
         fits.then_some((project, role))
     }
 
-    /// Whether nobody on the network can read or change what is sent to an address.
+    /// Returns whether traffic to a URL is safe from eavesdropping and tampering: HTTPS, or HTTP on
+    /// loopback.
     pub fn is_safe(url: &str) -> bool {
         let uri = url.parse::<tonic::transport::Uri>().unwrap_or_default();
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -79,13 +83,14 @@ impl OpenIdSection {
             && (uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_here))
     }
 
-    /// A mistake in this section.
+    /// Returns an error message if this section is invalid.
     pub(super) fn mistake(&self) -> Option<String> {
         let Self { issuer, console_url, .. } = self;
         let has_path = console_url.trim_end_matches('/').matches('/').count() > 2;
         if self.is_unused() {
             return None;
         }
+
         Some(if !Self::is_safe(issuer) {
             format!(
                 "openid.issuer = {issuer:?}: expected an address with https, or with http on loopback"

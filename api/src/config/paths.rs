@@ -42,7 +42,7 @@ impl ClusterConfig {
             *program = path.to_string_lossy().into_owned();
         }
 
-        // The notice file does not exist yet, so the worker watches both places.
+        // The notice file does not exist yet, so the worker watches both locations.
         let notices = &mut self.worker.notices;
         if is_relative(&notices.file) {
             notices.file_next_to_config = Some(folder.join(&notices.file));
@@ -50,7 +50,7 @@ impl ClusterConfig {
     }
 }
 
-/// An empty path means that the setting is off.
+/// Returns whether a path is relative and not empty. An empty path means that the setting is off.
 fn is_relative(path: &Path) -> bool {
     path.is_relative() && !path.as_os_str().is_empty()
 }

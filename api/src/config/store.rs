@@ -1,4 +1,4 @@
-//! The section `[store]` of cluster.toml.
+//! The `[store]` section of cluster.toml.
 
 use std::path::PathBuf;
 
@@ -11,13 +11,14 @@ use crate::units::Span;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreSection {
-    /// `file://` folder or `s3://bucket/prefix` (also `gs://`, `az://`); empty: the folder `store` in cluster.dir.
+    /// A `file://` folder or `s3://bucket/prefix` (also `gs://`, `az://`). Defaults to the `store`
+    /// folder in cluster.dir.
     pub uri: String,
-    /// How long a rank tries to write a checkpoint while the store is full. Then the rank fails. A store
-    /// that does not answer is waited for without a limit, unless this is "0s".
+    /// How long a rank retries a checkpoint write to a full store before it fails. An unresponsive
+    /// store is waited for indefinitely, unless this is "0s".
     pub patience: Span,
-    /// Further buckets of a cloud that you use, such as ["s3://datasets"]. Commands print a notice before
-    /// they use any other, and refuse it with cluster.offline.
+    /// Other cloud buckets that you use, such as ["s3://datasets"]. Commands print a notice before
+    /// they use an unlisted bucket, and refuse it with cluster.offline.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cloud_buckets: Vec<String>,
     /// Access to S3, also for training data.
@@ -26,10 +27,10 @@ pub struct StoreSection {
     pub gcs: GcsSection,
     /// Access to Azure Blob Storage (`az://`), also for training data.
     pub azure: AzureSection,
-    /// Encryption of what the cluster stores. Set one of the two keys to turn it on. It must be the
-    /// same on every host, and set before the store is used for the first time.
+    /// Encryption at rest. See [`EncryptionSection`].
     pub encryption: EncryptionSection,
-    /// No setting: a worker names here the object without which a folder counts as not mounted.
+    /// The marker object without which a store folder counts as not mounted. Set by the worker, not
+    /// by users.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mark: Option<String>,
 }
@@ -49,12 +50,13 @@ impl Default for StoreSection {
     }
 }
 
-/// Encryption of what the cluster stores. Set one of the two keys to turn it on. It must be the same
-/// on every host, and set before the store is used for the first time.
+/// Encryption at rest, enabled by setting either field. The key must be the same on every host, and
+/// set before the store is first used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EncryptionSection {
-    /// File that contains the key: 64 hexadecimal digits, or 32 bytes. While it is renewed: a key in each line.
+    /// File that contains the key: 64 hexadecimal digits, or 32 bytes. During key rotation, it has
+    /// one key per line.
     pub key_file: PathBuf,
     /// Program that prints the key, with its arguments.
     pub key_command: Vec<String>,
@@ -64,43 +66,48 @@ pub struct EncryptionSection {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct S3Section {
-    /// Address of an S3-compatible server; empty: AWS_ENDPOINT_URL, the AWS profile, or AWS.
+    /// URL of an S3-compatible server. Defaults to AWS_ENDPOINT_URL, the AWS profile, or AWS.
     pub endpoint: String,
-    /// Region; empty: AWS_REGION, the AWS profile, or us-east-1. Buckets in other regions are followed.
+    /// The region. Defaults to AWS_REGION, the AWS profile, or us-east-1. Redirects to other
+    /// regions are followed.
     pub region: String,
-    /// Access key; empty: AWS_ACCESS_KEY_ID, the AWS profile, or the role of the container or the EC2
-    /// instance; see docs/guides/storage.md.
+    /// The access key. Defaults to AWS_ACCESS_KEY_ID, the AWS profile, or the container or EC2
+    /// instance role; see docs/guides/storage.md.
     pub access_key_id: String,
-    /// Secret key; without this line: AWS_SECRET_ACCESS_KEY.
+    /// The secret key. Defaults to AWS_SECRET_ACCESS_KEY.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_access_key: Option<Secret>,
-    /// Session token of temporary credentials; without this line: AWS_SESSION_TOKEN.
+    /// The session token of temporary credentials. Defaults to AWS_SESSION_TOKEN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_token: Option<Secret>,
     /// Allow a server on another host without TLS.
     pub allow_http: bool,
-    /// Where a request names its bucket: "path" (SERVER/BUCKET), "virtual" (BUCKET.SERVER), or "auto": as the
-    /// AWS profile says, and otherwise in the path.
+    /// Where a request names its bucket: "path" (SERVER/BUCKET), "virtual" (BUCKET.SERVER), or
+    /// "auto", which follows the AWS profile and otherwise uses the path.
     pub addressing_style: AddressingStyle,
-    /// PEM file with further certificate authorities for the server; empty: AWS_CA_BUNDLE, or the AWS profile.
+    /// PEM file with extra certificate authorities for the server. Defaults to AWS_CA_BUNDLE, or
+    /// the AWS profile.
     pub ca_bundle: PathBuf,
-    /// A role that the coordinators may assume, as an ARN. With roles on, each task then gets short-lived keys for its
-    /// own places, and workers that join get no others. MinIO takes any text.
+    /// The ARN of a role that the coordinators may assume. With Cohort's roles enabled, each task
+    /// then gets short-lived keys scoped to its own locations, and joining workers get no other
+    /// keys. MinIO accepts any string.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub role: String,
-    /// Address of the service that issues these keys; empty: AWS_ENDPOINT_URL_STS, or else `endpoint` or AWS.
+    /// URL of the service that issues the short-lived keys. Defaults to AWS_ENDPOINT_URL_STS, then
+    /// `endpoint` or AWS.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sts_endpoint: String,
-    /// No setting: a worker says here where its processes get these keys.
+    /// Where a worker's processes get their short-lived keys. Set by the worker, not by users.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer: Option<Issuer>,
-    /// No setting: the server is any of these coordinators, which a login reaches with these certificates.
+    /// The coordinators that act as the S3 server for a logged-in client, and the certificates to
+    /// reach them. Not a user setting.
     #[serde(skip)]
     pub coordinator: Option<(Vec<crate::Address>, api_tls::TlsSection)>,
 }
 
 impl S3Section {
-    /// The same without lasting keys.
+    /// Replaces the long-lived keys with an optional issuer of short-lived ones.
     #[must_use]
     pub fn without_keys(self, issuer: Option<Issuer>) -> Self {
         let access_key_id = String::new();
@@ -111,13 +118,15 @@ impl S3Section {
 /// How a worker or a task gets short-lived keys for S3.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Issuer {
-    /// A coordinator's HTTP port.
+    /// The URL of a coordinator's HTTP port.
     pub url: String,
     /// The credentials of a task.
     pub key: Option<Secret>,
-    /// Otherwise the file with a worker's key, which can be replaced while it runs.
+    /// The file with the worker's key, used if `key` is `None`. It can be replaced while the worker
+    /// runs.
     pub key_file: PathBuf,
-    /// What the leader has granted to a task. A worker puts the id of the workload and a space before it, or leaves it empty.
+    /// The access that the leader has granted to a task. A worker prefixes it with the workload id
+    /// and a space, or leaves it empty.
     pub grant: String,
 }
 
@@ -125,7 +134,7 @@ pub struct Issuer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AddressingStyle {
-    /// As the AWS profile says, and otherwise in the path.
+    /// Follow the AWS profile, and otherwise use the path.
     #[default]
     Auto,
     /// `SERVER/BUCKET/KEY`.
@@ -138,10 +147,10 @@ pub enum AddressingStyle {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct GcsSection {
-    /// JSON key of a service account; empty: GOOGLE_APPLICATION_CREDENTIALS, the login of gcloud, or the
-    /// service account of the instance.
+    /// JSON key of a service account. Defaults to GOOGLE_APPLICATION_CREDENTIALS, the gcloud login,
+    /// or the instance's service account.
     pub credentials_file: PathBuf,
-    /// Address of the service; empty: STORAGE_EMULATOR_HOST, or Google.
+    /// URL of the service. Defaults to STORAGE_EMULATOR_HOST, or Google.
     pub endpoint: String,
     /// Allow a server on another host without TLS.
     pub allow_http: bool,
@@ -151,19 +160,19 @@ pub struct GcsSection {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AzureSection {
-    /// Storage account; empty: AZURE_STORAGE_CONNECTION_STRING or AZURE_STORAGE_ACCOUNT.
+    /// The storage account. Defaults to AZURE_STORAGE_CONNECTION_STRING or AZURE_STORAGE_ACCOUNT.
     pub account: String,
-    /// Key of the account; without this line: AZURE_STORAGE_KEY, a service principal or the managed
-    /// identity; see docs/guides/storage.md.
+    /// The account key. Defaults to AZURE_STORAGE_KEY, a service principal or the managed identity;
+    /// see docs/guides/storage.md.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access_key: Option<Secret>,
-    /// Shared access signature, in place of the key; without this line: AZURE_STORAGE_SAS_TOKEN.
+    /// A shared access signature to use instead of the key. Defaults to AZURE_STORAGE_SAS_TOKEN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sas_token: Option<Secret>,
-    /// Secret of the service principal in AZURE_CLIENT_ID; without this line: AZURE_CLIENT_SECRET.
+    /// Secret of the service principal in AZURE_CLIENT_ID. Defaults to AZURE_CLIENT_SECRET.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<Secret>,
-    /// Address of the account; empty: `https://ACCOUNT.blob.core.windows.net`.
+    /// URL of the account. Defaults to `https://ACCOUNT.blob.core.windows.net`.
     pub endpoint: String,
     /// Allow a server on another host without TLS.
     pub allow_http: bool,

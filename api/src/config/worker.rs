@@ -1,4 +1,4 @@
-//! The section `[worker]` of cluster.toml.
+//! The `[worker]` section of cluster.toml.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
@@ -18,30 +18,30 @@ use crate::units::{ByteSize, Span};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct WorkerSection {
-    /// Name of the worker; empty: the name of the host.
+    /// The worker's name. Defaults to the host name.
     pub name: String,
-    /// Number of tasks that can run at the same time; 0: one per processor core.
+    /// Number of tasks that can run at the same time. 0 means one per CPU core.
     pub slots: u32,
-    /// GPUs of this host: a number, or a list such as ["H200:141GiB", "H200:141GiB"]. Without this
-    /// line, they are detected.
+    /// This host's GPUs: a number, or a list such as ["H200:141GiB", "H200:141GiB"]. Detected by
+    /// default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpus: Option<GpuList>,
-    /// Labels by which workloads can ask for this host, such as { zone = "a" }.
+    /// Labels by which workloads can select this host, such as { zone = "a" }.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
     /// Address of this host at which ranks on other hosts reach its ranks. Default: the address from
     /// which this host connects to the first coordinator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_address: Option<IpAddr>,
-    /// Turn off the encryption between ranks, on a network that you trust. Required if data_address
-    /// is not a loopback address and `[tls]` is empty. Ranks always authenticate each other. The
-    /// same on all workers.
+    /// Turn off encryption between ranks, on a network that you trust. Required if data_address is
+    /// not a loopback address and `[tls]` is empty. Ranks always authenticate each other. Must be
+    /// the same on all workers.
     pub plaintext_data: bool,
-    /// TCP connections between two ranks, 1 to 8. Use more than one if a single connection does not
-    /// use the full network. The same on all workers.
+    /// TCP connections between two ranks, 1 to 8. Use several if one does not saturate the network.
+    /// Must be the same on all workers.
     pub data_streams: u32,
-    /// Whether ranks on one host exchange data through shared memory; false: through TCP. The same
-    /// on all workers.
+    /// Whether ranks on one host exchange data through shared memory instead of TCP. Must be the
+    /// same on all workers.
     pub shared_memory: bool,
     /// Size of the logs that are kept on disk per task. Older lines are deleted, and the log says
     /// so.
@@ -49,18 +49,20 @@ pub struct WorkerSection {
     /// Time that tasks have to save their state and end when they are asked to stop. Then they are
     /// killed.
     pub stop_timeout: Span,
-    /// Time after which a task that was stopped by a signal (SIGSTOP) is killed and replaced; "0s":
-    /// never.
+    /// Time after which a task that was stopped by SIGSTOP is killed and replaced. "0s" disables
+    /// this.
     pub stopped_rank_timeout: Span,
     /// How this host is paid for: "on-demand" or "spot". `cluster job` shows the time on each.
     pub market: Market,
-    /// Price of this host per hour, in any currency that is the same on all workers; 0: unknown.
+    /// Hourly price of this host, in any currency as long as all workers use the same. 0 means
+    /// unknown.
     pub price_per_hour: f64,
-    /// Price of the same host per hour on demand, to calculate the savings; 0: the same price.
-    /// Required for a spot host with a price.
+    /// Hourly on-demand price of this host, used to calculate savings. 0 means the same as
+    /// `price_per_hour`. Required for a spot host with a price.
     pub on_demand_price_per_hour: f64,
-    /// Address at which the worker answers /metrics for Prometheus. If the port is in use, it takes the
-    /// next free one. Other hosts need `[tls]` and the token, as for http.listen. Default: none.
+    /// Address at which the worker serves /metrics for Prometheus. If the port is in use, it takes
+    /// the next free one. Other hosts need `[tls]` and the token, as for http.listen. Default:
+    /// none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics_listen: Option<SocketAddr>,
     /// Folder that `cluster packages` has filled. Python packages then come from it alone. Default: the
@@ -93,7 +95,7 @@ pub struct WorkerSection {
     /// ["127.0.0.1:5432"]. Port 0 stands for every port.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reachable: Vec<SocketAddr>,
-    /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
+    /// How the worker learns that its host will be reclaimed; see docs/guides/spot.md.
     pub notices: NoticesSection,
     /// No effect; see [`crate::retired`].
     #[serde(skip_serializing)]
@@ -164,25 +166,26 @@ impl Default for WorkerSection {
 }
 
 impl WorkerSection {
-    /// `data_address`, or 127.0.0.1 if it is not set.
+    /// Returns `data_address`, or 127.0.0.1 if it is not set.
     pub fn address(&self) -> IpAddr {
         self.data_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
-    /// The environment variable that passes `media_hosts` to model servers, if that is set.
+    /// Returns the environment variable that passes `media_hosts` to model servers, if the setting
+    /// is present.
     pub fn media_hosts_variable(&self) -> Option<(String, String)> {
         let hosts = Vec::from_iter(self.media_hosts.as_ref()?.iter().map(|host| host.0.as_str()));
         Some(("COHORT_MEDIA_HOSTS".into(), hosts.join(",")))
     }
 
-    /// The market and the prices that the worker reports to the coordinator.
+    /// Returns the market and the prices that the worker reports to the coordinator.
     pub fn host_price(&self) -> HostPrice {
         let known = |price: f64| (price > 0.0).then_some(price);
         let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
         HostPrice { market: self.market, price: known(price), on_demand: known(on_demand) }
     }
 
-    /// A mistake in the prices.
+    /// Returns an error message if the prices are invalid.
     pub(super) fn price_mistake(&self) -> Option<String> {
         let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
         let is_amount = |price: f64| price.is_finite() && price >= 0.0;
@@ -193,12 +196,14 @@ impl WorkerSection {
                 ));
             }
         }
+
         if on_demand > 0.0 && price == 0.0 {
             return Some(format!(
                 "worker.on_demand_price_per_hour = {on_demand} is set, but worker.price_per_hour is \
                  not: set both or neither"
             ));
         }
+
         if self.market == Market::Spot && price > 0.0 && on_demand == 0.0 {
             return Some(format!(
                 "worker.market = \"spot\" and worker.price_per_hour = {price}, but \

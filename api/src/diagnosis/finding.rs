@@ -1,5 +1,6 @@
-//! The diagnosis of a job's communication: which ranks wait in which call, for which ranks, and which
-//! calls differ between ranks. `coordinator-core` computes it from the flight logs of the ranks.
+//! Diagnoses of a job's communication: which ranks wait in which call, for whom, and which calls
+//! differ between ranks. `coordinator-core` computes them from the ranks' flight logs, which hold
+//! their most recent collective operations.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,10 +12,10 @@ use crate::diagnosis::stacks::StackDump;
 use crate::ids::{Generation, Name, Rank};
 use crate::records::Phase;
 
-/// Largest number of ranks in one sentence.
+/// Maximum number of ranks listed in one sentence.
 const RANKS_SHOWN: usize = 8;
 
-/// The answer to `cluster flight`.
+/// The response to `cluster flight`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FlightReport {
     /// The job.
@@ -31,8 +32,8 @@ pub struct FlightReport {
     pub findings: Vec<Finding>,
     /// The diagnosis as text.
     pub verdict: Vec<String>,
-    /// The stacks of threads: the present ones if they were asked for, else those of ranks that were
-    /// replaced because training hung.
+    /// Thread stacks: the current ones if requested, otherwise those of ranks that were replaced
+    /// because training hung.
     #[serde(default)]
     pub stacks: Vec<StackDump>,
 }
@@ -42,9 +43,9 @@ pub struct FlightReport {
 pub struct RankFlight {
     /// The rank.
     pub rank: Rank,
-    /// Its worker, if known.
+    /// The rank's worker, if known.
     pub worker: Option<Name>,
-    /// Its host, if known.
+    /// The rank's host, if known.
     pub host: String,
     /// Where the log comes from.
     pub source: FlightSource,
@@ -58,9 +59,9 @@ pub struct RankFlight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FlightSource {
-    /// The running rank has just sent it.
+    /// The running rank has just sent the log.
     Live,
-    /// It was saved when the rank failed or was killed.
+    /// The log was saved when the rank failed or was killed.
     Kept,
     /// There is no log.
     None,
@@ -74,10 +75,10 @@ pub enum Finding {
     Silent {
         /// The rank.
         rank: Rank,
-        /// Why it has no log.
+        /// Why the rank has no log.
         why: String,
     },
-    /// The log of a rank is of another generation.
+    /// A rank's log is from a different generation.
     OtherGeneration {
         /// The rank.
         rank: Rank,
@@ -86,11 +87,11 @@ pub enum Finding {
         /// The generation of the job.
         expected: Generation,
     },
-    /// Ranks made different calls with the same number.
+    /// Ranks made different calls at the same sequence number.
     Mismatch {
         /// The group.
         group: String,
-        /// The first number with different calls.
+        /// The first sequence number at which the calls differ.
         sequence: u64,
         /// The calls.
         calls: Vec<CallOf>,
@@ -99,7 +100,7 @@ pub enum Finding {
     Waiting {
         /// The group.
         group: String,
-        /// The number of the call.
+        /// The call's sequence number.
         sequence: u64,
         /// The call.
         call: FlightCall,
@@ -107,7 +108,7 @@ pub enum Finding {
         ranks: Vec<Rank>,
         /// The state of the call on the rank that is furthest, or failed if it failed on any.
         state: FlightState,
-        /// The longest time that one of them has been in the call.
+        /// The longest time that any rank has spent in the call.
         nanoseconds: u64,
         /// The ranks that have not reached the call.
         behind: Vec<Behind>,
@@ -125,7 +126,7 @@ pub enum Finding {
     Ended {
         /// The ranks.
         ranks: Vec<Rank>,
-        /// Why.
+        /// Why the ranks ended.
         why: String,
     },
 }
@@ -144,7 +145,7 @@ pub struct CallOf {
 pub struct CompletedBy {
     /// The ranks.
     pub ranks: Vec<Rank>,
-    /// The number of the last completed call; absent: none.
+    /// The sequence number of the last completed call, if any.
     pub completed: Option<u64>,
 }
 
@@ -153,15 +154,15 @@ pub struct CompletedBy {
 pub struct Behind {
     /// The rank.
     pub rank: Rank,
-    /// Whether it has a log. Without a log the fields below are empty.
+    /// Whether the rank has a log. If not, the fields below are empty.
     pub has_log: bool,
     /// The number of the last completed call in the group.
     pub completed: Option<u64>,
-    /// How long ago it completed this call, when the log was read.
+    /// The time from completing that call until the log was read.
     pub completed_nanoseconds: Option<u64>,
-    /// The call that it is in, with its group; absent: none.
+    /// The call that the rank is in, with its group, if any.
     pub inside: Option<String>,
-    /// What it was doing.
+    /// The rank's activity when the log was read.
     pub tag: String,
 }
 
@@ -204,6 +205,7 @@ impl Finding {
         else {
             return Ok(());
         };
+
         let all = behind.is_empty() && done.is_empty() && ranks.len() > 1;
         let who = if all { format!("all {} ranks", ranks.len()) } else { listed(ranks) };
         let has = if ranks.len() == 1 { "has" } else { "have" };
@@ -214,12 +216,14 @@ impl Finding {
         };
         let time = seconds(*nanoseconds);
         write!(f, "group `{group}`: {who} {verb} in #{sequence} {call} {preposition} {time}")?;
+
         for late in behind.iter().take(RANKS_SHOWN) {
             write!(f, "; {late}")?;
         }
         if behind.len() > RANKS_SHOWN {
             write!(f, "; and {} more are behind", behind.len() - RANKS_SHOWN)?;
         }
+
         if !done.is_empty() {
             let verb = if done.len() == 1 { "has" } else { "have" };
             write!(f, "; {} {verb} completed it", listed(done))?;
@@ -233,6 +237,7 @@ impl fmt::Display for Behind {
         if !self.has_log {
             return write!(f, "rank {} has no flight log", self.rank.0);
         }
+
         write!(f, "rank {} is behind: ", self.rank.0)?;
         match (self.completed, self.completed_nanoseconds) {
             (Some(number), Some(ago)) => {
@@ -241,6 +246,7 @@ impl fmt::Display for Behind {
             (Some(number), None) => write!(f, "it has completed #{number}")?,
             (None, _) => f.write_str("it has completed no call")?,
         }
+
         match &self.inside {
             Some(call) => write!(f, " and has been in {call}")?,
             None => f.write_str(" and is in no call")?,
@@ -249,7 +255,7 @@ impl fmt::Display for Behind {
     }
 }
 
-/// A time such as "3.2 s".
+/// Formats nanoseconds as seconds, such as "3.2 s".
 pub fn seconds(nanoseconds: u64) -> String {
     let time = Duration::from_nanos(nanoseconds);
     match time.as_secs() {
@@ -258,7 +264,7 @@ pub fn seconds(nanoseconds: u64) -> String {
     }
 }
 
-/// A list of ranks such as "rank 3", "ranks 0, 2, 3" or "ranks 0–6, 9".
+/// Formats a list of ranks, such as "rank 3", "ranks 0, 2, 3" or "ranks 0–6, 9".
 pub fn listed(ranks: &[Rank]) -> String {
     let mut runs: Vec<(u32, u32)> = Vec::new();
     for rank in ranks {
@@ -267,6 +273,7 @@ pub fn listed(ranks: &[Rank]) -> String {
             _ => runs.push((rank.0, rank.0)),
         }
     }
+
     let mut parts = Vec::new();
     for (first, last) in runs {
         match last - first {
@@ -275,6 +282,7 @@ pub fn listed(ranks: &[Rank]) -> String {
             _ => parts.push(format!("{first}–{last}")),
         }
     }
+
     let more = parts.len().saturating_sub(RANKS_SHOWN);
     parts.truncate(RANKS_SHOWN);
     let noun = if ranks.len() == 1 { "rank" } else { "ranks" };
@@ -297,6 +305,7 @@ mod tests {
         ] {
             assert_eq!(listed(&ranks(numbers)), shown);
         }
+
         assert_eq!(seconds(3_240_000_000), "3.2 s");
         assert_eq!(seconds(250_000_000_000), "250 s");
     }

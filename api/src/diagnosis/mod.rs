@@ -1,5 +1,5 @@
-//! What is known about ranks that hang: their last calls, their stacks, and the finding. And what `cluster doctor` learns
-//! about hosts.
+//! Diagnostics for hanging ranks (their last calls, their stacks and the findings), and the host
+//! facts that `cluster doctor` collects.
 
 pub mod finding;
 pub mod host;

@@ -1,14 +1,15 @@
-//! The settings without their secrets. A text is hidden unless it is known to be harmless, so a new setting cannot leak.
+//! Redacts the secrets in cluster.toml. Every string is hidden unless it is known to be harmless,
+//! so a new setting cannot leak.
 
 use serde_json::Value;
 
 use crate::config::ClusterConfig;
 
-/// Stands for a secret.
+/// The placeholder that replaces a secret.
 pub const HIDDEN: &str = "(hidden)";
-/// A shorter text would be found in ordinary words.
+/// Shorter secrets are not searched for in text, because they would match ordinary words.
 const SECRET_BYTES_MIN: usize = 6;
-/// The keys whose texts are shown, besides those that have a text as their default.
+/// The keys whose values are shown, in addition to those with a non-empty default string.
 const HARMLESS: [&str; 33] = [
     "account",
     "address",
@@ -45,32 +46,33 @@ const HARMLESS: [&str; 33] = [
     "uri",
 ];
 
-/// A cluster.toml in two parts.
+/// A cluster.toml, split into displayable settings and secrets.
 #[derive(Debug, Default)]
 pub struct Settings {
-    /// All settings, with [`HIDDEN`] in place of some texts. A URL can still have a password.
+    /// All settings, with [`REDACTED`] in place of secrets. A URL may still contain a password.
     pub shown: Value,
-    /// These texts. Callers can add more.
+    /// The strings that were redacted. Callers can add more.
     pub secrets: Vec<String>,
 }
 
 impl Settings {
-    /// Divides them.
+    /// Separates the secrets from the other settings.
     pub fn of(config: &ClusterConfig) -> Self {
         let json = |config: &ClusterConfig| serde_json::to_value(config).unwrap_or_default();
         let (mut shown, mut secrets) = (json(config), Vec::new());
         take_secrets(&mut shown, &json(&ClusterConfig::default()), &mut secrets);
-        // It is a path, but other settings of this name need not be.
+
+        // `tls.key` is only a path, but other settings named `key` may be secrets.
         shown["tls"]["key"] = config.tls.key.to_string_lossy().into();
         secrets.retain(|it| shown["tls"]["key"] != it.as_str());
         Self { shown, secrets }
     }
 
-    /// A text without the secrets.
+    /// Replaces the secrets in `text` with [`REDACTED`].
     pub fn hide(&self, text: &str) -> String {
         let long = self.secrets.iter().filter(|it| it.len() >= SECRET_BYTES_MIN);
         let mut secrets = Vec::from_iter(long);
-        // One can contain another.
+        // Replace the longest first, because one secret may contain another.
         secrets.sort_by_key(|it| std::cmp::Reverse(it.len()));
         secrets.into_iter().fold(text.to_owned(), |text, it| text.replace(it.as_str(), HIDDEN))
     }
@@ -79,7 +81,7 @@ impl Settings {
 fn take_secrets(value: &mut Value, default: &Value, secrets: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
-            for (key, value) in members.iter_mut().filter(|it| !HARMLESS.contains(&it.0.as_str())) {
+            for (key, value) in members.iter_mut().filter(|(key, _)| !HARMLESS.contains(&key.as_str())) {
                 take_secrets(value, &default[key.as_str()], secrets);
             }
         }
@@ -106,11 +108,13 @@ mod tests {
             tls.key = "/etc/host.key"
             worker.stop_timeout = "7s"
         "#;
+
         let settings = Settings::of(&toml::from_str(text).expect("settings"));
         let shown = &settings.shown;
         assert!(!shown.to_string().contains("planted"), "{shown}");
         assert_eq!(shown["store"]["s3"]["region"], "far");
         assert_eq!(shown["worker"]["stop_timeout"], "7s");
+
         let told = settings.hide("echo planted-3, planted-5-longer in /etc/host.key");
         assert_eq!(told, "echo (hidden), (hidden) in /etc/host.key");
     }

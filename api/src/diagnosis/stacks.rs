@@ -12,20 +12,20 @@ use crate::ids::{Generation, Rank};
 
 /// Largest number of threads in a dump; a rank has about ten.
 pub const THREADS_MAX: usize = 256;
-/// Largest number of frames of one thread, the innermost.
+/// Maximum number of frames per thread. The innermost ones are kept.
 pub const FRAMES_MAX: usize = 96;
 /// Largest number of frames of all threads together, so that they fit into one message.
 pub const FRAMES_IN_ALL: usize = 4_096;
 /// Largest saved dump, in bytes. A larger file is not a dump.
 pub const STACKS_BYTES_MAX: u64 = 4 << 20;
-/// Longest name of a function, in bytes; a longer one is cut.
+/// Maximum length of a function name in bytes. Longer names are truncated.
 pub const FUNCTION_BYTES_MAX: usize = 200;
 
-/// The thread that reads the stacks of the others.
+/// The name of the thread that captures the other threads' stacks.
 pub const TELLING_THREAD: &str = "stacks";
 
-/// Libraries whose functions are not shown as the position of a thread, because the function that called
-/// them says more.
+/// Name prefixes of library functions. These are not shown as a thread's position, because their
+/// caller is more informative.
 const LIBRARIES: [&str; 16] = [
     "std::",
     "core::",
@@ -51,17 +51,17 @@ const LIBRARIES: [&str; 16] = [
 pub struct StackDump {
     /// The generation that the process was in.
     pub generation: Generation,
-    /// Its rank in it.
+    /// The process's rank in that generation.
     pub rank: Rank,
-    /// Its host's name.
+    /// The name of the process's host.
     pub host: String,
-    /// The process.
+    /// The process id.
     pub pid: u32,
     /// Milliseconds since the Unix epoch, by the host's clock.
     pub taken_ms: u64,
-    /// Why the stacks are missing; empty if they are there.
+    /// Why the stacks are missing. Empty if they were captured.
     pub absent: String,
-    /// The main thread first.
+    /// The threads, with the main thread first.
     pub threads: Vec<ThreadStack>,
 }
 
@@ -69,21 +69,21 @@ pub struct StackDump {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ThreadStack {
-    /// Its id.
+    /// The thread id.
     pub id: u32,
-    /// Its name, at most 15 bytes.
+    /// The thread's name, at most 15 bytes.
     pub name: String,
-    /// Its state, such as "sleeping".
+    /// The scheduler state, such as "sleeping".
     pub state: String,
-    /// Processor time used so far, in milliseconds.
+    /// CPU time used so far, in milliseconds.
     pub cpu_ms: u64,
-    /// The system call that it is in; absent: none, or not known.
+    /// The system call that the thread is in. `None` if there is none or it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub system_call: Option<String>,
-    /// The function of the kernel in which it waits; absent: none, or not known.
+    /// The kernel function in which the thread waits. `None` if there is none or it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_in: Option<String>,
-    /// Its stack, the innermost frame first; empty: not known.
+    /// The stack, innermost frame first. Empty if unknown.
     pub frames: Vec<StackFrame>,
 }
 
@@ -91,25 +91,26 @@ pub struct ThreadStack {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StackFrame {
-    /// Its name, or its address if the name is not known.
+    /// The function's name, or its address if the name is unknown.
     pub function: String,
-    /// Its file, if known.
+    /// The source file, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
-    /// The line in it.
+    /// The source line, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<u32>,
 }
 
 impl StackFrame {
-    /// Whether it is a function of this program and not of a library. Files of libraries are in a folder
-    /// with a version number, or belong to the compiler.
+    /// Returns whether the frame is in application code rather than a library. Library files are in
+    /// a folder with a version number, or ship with the compiler.
     pub fn is_useful(&self) -> bool {
         let name = self.function.as_str();
         if let Some(file) = self.file.as_ref().filter(|file| file.ends_with(".py")) {
             let libraries = ["site-packages/", "dist-packages/", "lib/python", "_cohort/"];
             return !libraries.iter().any(|folder| file.contains(folder));
         }
+
         if let Some(file) = &self.file {
             let folder = file.split('/').next().unwrap_or_default();
             let is_versioned =
@@ -118,6 +119,7 @@ impl StackFrame {
                 && !is_versioned
                 && !matches!(folder, "std" | "core" | "alloc" | "stacks");
         }
+
         name.contains("::") && !LIBRARIES.iter().any(|library| name.starts_with(library))
     }
 }
@@ -134,12 +136,12 @@ impl fmt::Display for StackFrame {
 }
 
 impl ThreadStack {
-    /// The innermost function of the program.
+    /// Returns the innermost frame that is in application code.
     pub fn innermost(&self) -> Option<&StackFrame> {
         self.frames.iter().find(|frame| frame.is_useful())
     }
 
-    /// Its state as text, such as "sleeping, in futex (futex_wait_queue)".
+    /// Describes the thread's state, such as "sleeping, in futex (futex_wait_queue)".
     pub fn position(&self) -> String {
         let mut text = self.state.clone();
         if let Some(call) = &self.system_call {
@@ -162,17 +164,19 @@ impl StackDump {
         }
     }
 
-    /// The position of the process in a few words; none if nothing useful is known.
+    /// Describes where the process was in a few words, or returns `None` if nothing useful is
+    /// known.
     ///
-    /// Most threads only wait for work. The busy one is the one with the most functions of this program on
-    /// its stack.
+    /// Most threads only wait for work, so this picks the one with the most application frames.
     pub fn innermost(&self) -> Option<String> {
         let useful = |thread: &ThreadStack| thread.frames.iter().filter(|f| f.is_useful()).count();
-        // `max_by_key` returns the last of equal threads, but the main thread is the first.
+        // `max_by_key` returns the last of equal elements, so reversing makes the main thread win
+        // ties.
         let busiest = self.threads.iter().rev().max_by_key(|thread| useful(thread));
         if let Some((thread, frame)) = busiest.and_then(|t| Some((t, t.innermost()?))) {
             return Some(format!("thread `{}` was in {frame}", thread.name));
         }
+
         let stuck = self.threads.iter().find(|thread| thread.state == UNINTERRUPTIBLE)?;
         Some(format!("thread `{}` was {}", stuck.name, stuck.position()))
     }
@@ -215,10 +219,13 @@ mod tests {
             ],
             ..StackDump::default()
         };
+
         let told = dump.innermost();
         assert_eq!(told.as_deref(), Some("thread `pool` was in collective::link::wait"));
+
         dump.add_frames(Vec::new());
         assert_eq!(dump.innermost(), None);
+
         dump.threads[1].state = UNINTERRUPTIBLE.into();
         dump.threads[1].system_call = Some("read".into());
         dump.threads[1].waits_in = Some("nfs_wait".into());
@@ -232,6 +239,7 @@ mod tests {
         let with_line = StackFrame { file: Some("a.rs".into()), line: Some(7), ..frame("x::y") };
         assert_eq!(with_line.to_string(), "x::y (a.rs:7)");
         assert_eq!(frame("x::y").to_string(), "x::y");
+
         for (file, is_useful) in [
             ("trainer/src/train.rs", true),
             ("cli/main.rs", true),

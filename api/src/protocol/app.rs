@@ -1,18 +1,20 @@
-//! What fronts, workers and the program of an app agree on. `python/cohort/app.py` is the program's side.
+//! The contract between frontends, workers and an app (a command that serves web pages, such as a
+//! notebook). `python/cohort/app.py` implements the app's side.
 
-/// The header with the secret that tells the program that a front has sent the request.
+/// The header whose secret proves to the app that a frontend sent the request.
 pub const SECRET_HEADER: &str = "x-cohort-secret";
 /// The header with the name of the user, percent-encoded.
 pub const USER_HEADER: &str = "x-cohort-user";
 
-/// The variable with that secret.
+/// The environment variable with that secret.
 pub const SECRET_VARIABLE: &str = "COHORT_APP_SECRET";
-/// The variable with the [`prefix`].
+/// The environment variable with the [`path_prefix`].
 pub const PREFIX_VARIABLE: &str = "COHORT_APP_PREFIX";
-/// The variable with the file to which the program writes its loopback port when it is ready.
+/// The environment variable that names the file to which the app writes its loopback port once it
+/// is ready.
 pub const PORT_FILE_VARIABLE: &str = "COHORT_APP_PORT_FILE";
 
-/// How all paths of the command with this name begin.
+/// Returns the URL path prefix of the app with this name.
 pub fn prefix(name: &str) -> String {
     format!("/apps/{name}/")
 }

@@ -1,7 +1,7 @@
-//! The requests of clients. A client can send them to any coordinator; the leader executes them.
+//! Client requests. A client can send them to any coordinator, and the leader executes them.
 //!
-//! A coordinator refuses fields that it does not know. They come from a newer client, and ignoring them
-//! would do something else than what the user asked for.
+//! A coordinator refuses unknown fields. They come from a newer client, and ignoring them would do
+//! something other than what the user asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,201 +19,214 @@ use crate::units::Span;
 
 /// Largest command: a job file can have 1 MiB, and the rest is small.
 pub const COMMAND_BYTES_MAX: usize = (1 << 20) + (64 << 10);
-/// Largest answer: all records of a large cluster.
+/// Maximum size of a response, enough for all records of a large cluster.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// A request of a client. A request that changes something can be repeated with the same request id.
+/// A client request. A mutating request can safely be retried with the same request id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Command {
-    /// Runs a workload, or changes a running endpoint. The answer is its record.
+    /// Runs a workload, or changes a running endpoint. Returns its record.
     Submit {
-        /// The user, from clients of the releases up to 2e51e9c. Later ones name it beside every command.
+        /// The user, as sent by clients up to release 2e51e9c. Later clients send the user
+        /// alongside every command.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         owner: String,
         /// The workload.
         spec: Spec,
     },
-    /// Creates or changes a record that is no workload. The answer is the record.
+    /// Creates or changes a record that is not a workload. Returns the record.
     Apply(Apply),
-    /// Creates a run outside the cluster, or adds to what is known about any run. The answer is its record.
+    /// Creates a run that executes outside the cluster, or logs more data to any run. Returns its
+    /// record.
     Log(Log),
-    /// Records the last values of logged metrics, unless later ones are recorded. The answer is one of the records.
+    /// Records the latest values of logged metrics, unless newer ones are already recorded. Returns
+    /// one of the records.
     Measure {
-        /// By the ids of the runs and the names of the metrics. Runs that were deleted are left out.
+        /// The values, keyed by run id and metric name. Deleted runs are skipped.
         runs: BTreeMap<String, BTreeMap<String, Measured>>,
     },
-    /// Creates or changes an experiment. The answer is its record.
+    /// Creates or changes an experiment. Returns its record.
     Experiment(ExperimentEdit),
-    /// Changes the tags of any record. The answer is the record.
+    /// Changes the tags of any record. Returns the record.
     Tag {
-        /// Its kind.
+        /// The record's kind.
         kind: String,
-        /// Its name or id.
+        /// The record's name or id.
         name: String,
         /// Tags that are added or replaced.
         set: BTreeMap<String, String>,
         /// The names of tags that are removed.
         remove: Vec<String>,
     },
-    /// Stops a record and its children; a job writes a checkpoint first. The answer is its record.
+    /// Stops a record and its children. A job writes a checkpoint first. Returns the record.
     Stop {
-        /// Its kind.
+        /// The record's kind.
         kind: String,
-        /// Its name or id.
+        /// The record's name or id.
         name: String,
     },
-    /// Puts a job or command that has ended back into the queue. It continues from its last checkpoint. The answer is
-    /// its record.
+    /// Requeues a job or command that has ended, to continue from its last checkpoint. Returns its
+    /// record.
     Resume {
-        /// Its name or id.
+        /// The workload's name or id.
         name: String,
-        /// The job with new settings. A job that has succeeded only continues with it.
+        /// The job with new settings. Required to continue a job that has succeeded.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         spec: Option<Spec>,
     },
-    /// Lists runs of other clusters. The answer is a [`StoredRuns`](super::stored::StoredRuns).
+    /// Lists runs of other clusters. Returns [`StoredRuns`](super::stored::StoredRuns).
     StoredRuns {
         /// Which runs.
         filter: RunFilter,
     },
-    /// Continues a run of another cluster. The answer is an [`AdoptProgress`](super::stored::AdoptProgress).
+    /// Continues a run of another cluster. Returns an
+    /// [`AdoptProgress`](super::stored::AdoptProgress).
     Adopt(Box<AdoptRequest>),
-    /// Queues an adopted run whose files are copied. Only the leader itself sends this. The answer is the record.
+    /// Queues an adopted run once its files are copied. Only the leader itself sends this. Returns
+    /// the record.
     QueueAdopted {
         /// The run, with the id and the checkpoints of the copy.
         run: Box<StoredRun>,
     },
-    /// Deletes a workload that has ended, with its checkpoints and logs, or another record with its children, which are
-    /// stopped first. The answer is the id of the record.
+    /// Deletes an ended workload with its checkpoints and logs, or another record with its
+    /// children, which are stopped first. Returns the record's id.
     Delete {
         /// The kind of the record.
         kind: String,
-        /// Its name or id.
+        /// The record's name or id.
         name: String,
-        /// A model that an endpoint uses is not refused: it loses its name at once, and its files when that has ended.
+        /// Whether to allow deleting a model that an endpoint uses. The model loses its name at
+        /// once, and its files when the endpoint has ended.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         when_unused: bool,
     },
-    /// Records files in the store as the next version of a model. The answer is its record.
+    /// Registers files in the store as the next version of a model. Returns its record.
     Register {
         /// The model's name.
         name: Name,
-        /// Its algorithm; empty: a program serves it.
+        /// The model's algorithm. Empty if a program serves the model.
         #[serde(default)]
         algorithm: String,
-        /// Its files, and how they are served.
+        /// The model's files, and how they are served.
         fact: Box<ModelFact>,
     },
-    /// Moves the tasks of a worker away and gives it no new ones. The answer is the worker.
+    /// Moves a worker's tasks elsewhere and gives it no new ones. Returns the worker.
     Drain {
         /// The worker.
         worker: Name,
-        /// Time that its tasks have to save their state; absent: `worker.stop_timeout` of the worker.
+        /// How long the tasks have to save their state. Defaults to the worker's
+        /// `worker.stop_timeout`.
         deadline: Option<Span>,
-        /// The request is refused if the worker has a task.
+        /// Whether to refuse the request if the worker has a task.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         if_idle: bool,
     },
-    /// Lets a drained worker take tasks again. The answer is the worker.
+    /// Lets a drained worker take tasks again. Returns the worker.
     Undrain {
         /// The worker.
         worker: Name,
     },
-    /// Says how many requests there are for replicas. The leader keeps it in memory for some seconds. The answer is `null`.
+    /// Reports the request load on replicas, which the leader keeps in memory for a few seconds.
+    /// Returns `null`.
     Demand {
-        /// Who has them. What different sources say is added up.
+        /// The reporter. Reports from different sources are summed.
         source: String,
-        /// By the names of the workloads.
+        /// The load, keyed by workload name.
         demands: BTreeMap<Name, Demand>,
     },
-    /// Says in which queues a coordinator has stored asynchronous requests since it last said so. The answer is `null`.
+    /// Reports the queues in which a coordinator has stored asynchronous requests since its last
+    /// report. Returns `null`.
     Queued {
         /// The coordinator.
         node: NodeId,
         /// The folders of the queues in the store; an empty one stands for all.
         folders: BTreeSet<String>,
     },
-    /// Reads one record. The answer is a [`Listed`](crate::protocol::query::Listed).
+    /// Reads one record. Returns a [`ListedRecord`](crate::protocol::query::ListedRecord).
     Get {
         /// One of `api::records::KIND_…`.
         kind: String,
-        /// Its name or id.
+        /// The record's name or id.
         id: String,
     },
     /// Reads all records of one kind, in order of their ids.
     List {
         /// One of `api::records::KIND_…`.
         kind: String,
-        /// Only records whose id starts with this text.
+        /// Only records whose id has this prefix are returned.
         id_prefix: String,
     },
-    /// Reads one page of a list. The answer is a [`Page`](crate::protocol::query::Page).
+    /// Reads one page of a list. Returns a [`QueryPage`](crate::protocol::query::QueryPage).
     Query(Query),
-    /// Asks what the caller may do. The answer is a `Rights` of `coordinator/core`.
+    /// Returns the caller's permissions, as defined in `coordinator/core`.
     Whoami,
-    /// Encrypts a secret of a command or a webhook, for a caller without the cluster's token. The answer is a text.
+    /// Encrypts a secret of a command or webhook, for a caller without the cluster token. Returns a
+    /// string.
     Seal {
-        /// The name for which it can be decrypted.
+        /// The name for which the secret can be decrypted.
         name: String,
         /// The secret.
         value: crate::ids::Secret,
     },
-    /// Lists, renews or retires tokens or signing keys. The answer is an [`Answer`](super::renewal::Answer).
+    /// Lists, renews or retires tokens or signing keys. Returns a
+    /// [`RenewalResponse`](super::renewal::RenewalResponse).
     Renewal {
-        /// Which of the two.
+        /// Whether tokens or signing keys are meant.
         subject: super::renewal::Subject,
-        /// What is done.
+        /// The action to take.
         step: super::renewal::Step,
     },
-    /// Reads or verifies a part of the audit log. The answer is a [`Page`](crate::audit::Page).
+    /// Reads or verifies part of the audit log. Returns an [`AuditPage`](crate::audit::AuditPage).
     Audit {
         /// Which part.
         request: crate::audit::Request,
     },
-    /// Adds what a coordinator has seen to the audit log. The answer is `null`.
+    /// Appends the events that a coordinator has seen to the audit log. Returns `null`.
     #[serde(rename = "witness")]
     RecordAudit {
-        /// Changes that were no commands, and refusals.
+        /// Refusals, and changes that were not made through commands.
         events: Vec<crate::audit::Event>,
     },
-    /// Asks what was spent. The answer is a [`Report`](crate::spending::Report).
+    /// Queries spending. Returns a [`SpendingReport`](crate::spending::SpendingReport).
     Cost {
-        /// When, and by whom.
+        /// The period to report, and whose spending.
         #[serde(default)]
         request: crate::spending::Request,
     },
-    /// Asks what rules for old runs and models would do. The answer is a list of [`Item`](crate::cleanup::Item)s.
+    /// Previews the cleanup rules for old runs and models. Returns a list of
+    /// [`CleanupCandidate`](crate::cleanup::CleanupCandidate)s.
     Cleanup {
-        /// Empty: those of the projects.
+        /// The rules to preview. If empty, each project's own rules are used.
         #[serde(default)]
         rules: crate::cleanup::Rules,
     },
     /// Lists the workers.
     Workers,
-    /// Lists the workers, with those that are lost or have left.
+    /// Lists the workers, including those that are lost or have left.
     AllWorkers,
-    /// Takes a worker that is lost or has left off that list. The answer is its name.
+    /// Removes a lost or departed worker from that list. Returns its name.
     ForgetWorker {
         /// The worker.
         worker: Name,
     },
-    /// Says what waits and why. The answer is a [`QueueView`](crate::queue::QueueView).
+    /// Lists the waiting workloads and their reasons. Returns a
+    /// [`QueueView`](crate::queue::QueueView).
     Queue,
     /// Reads the last collective operations of a job's ranks.
     Flight {
         /// The name or id of the job.
         job: String,
-        /// Absent: the current generation, or the newest one with saved flight logs.
+        /// Defaults to the current generation, or the newest one with saved flight logs.
         generation: Option<Generation>,
-        /// True: also read the stacks of the ranks' threads now. False: only those that were saved when
-        /// a rank was replaced.
+        /// Whether to capture the ranks' thread stacks now. Otherwise only the stacks saved when a
+        /// rank was replaced are returned.
         stacks: bool,
     },
 }
 
 impl Command {
-    /// Its name in logs and request ids.
+    /// Returns the command's name, as used in logs and request ids.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Submit { .. } => "submit",
@@ -255,9 +268,9 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Apply {
-    /// Its kind.
+    /// The record's kind.
     pub kind: String,
-    /// Its name.
+    /// The record's name.
     pub name: Name,
     /// The request is refused if the record is not as expected.
     #[serde(default)]
@@ -265,31 +278,31 @@ pub struct Apply {
     /// Tags that are added or replaced.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
-    /// Its whole specification.
+    /// The record's complete spec.
     pub spec: Value,
 }
 
 impl Apply {
-    /// Creates the record, or replaces its specification.
+    /// Builds a request that creates the record or replaces its spec.
     pub fn new(kind: &str, name: Name, spec: Value) -> Self {
         Self { kind: kind.to_owned(), name, expected: Expected::Any, tags: BTreeMap::new(), spec }
     }
 }
 
-/// What a client knows about the record that it applies.
+/// The state that a record must be in for an apply request to succeed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Expected {
-    /// Nothing.
+    /// No precondition.
     #[default]
     Any,
-    /// There is none.
+    /// The record must not exist.
     Absent,
-    /// It has this revision.
+    /// The record must have this revision.
     Revision(u64),
 }
 
-/// A record in an answer.
+/// A record and its version, as returned in a response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Recorded<T> {
     /// Grows with every write of the record.
@@ -309,9 +322,11 @@ mod tests {
             deadline: Some(Span::seconds(90)),
             if_idle: false,
         };
+
         let json = serde_json::to_string(&command).expect("JSON");
         assert_eq!(json, r#"{"command":"drain","worker":"w1","deadline":"90s"}"#);
         assert_eq!(serde_json::from_str::<Command>(&json).expect("reads"), command);
+
         let newer = json.replace("deadline", "deadlines");
         let refused = serde_json::from_str::<Command>(&newer).expect_err("an unknown field");
         assert!(refused.to_string().contains("unknown field `deadlines`"), "{refused}");

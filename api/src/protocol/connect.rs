@@ -1,7 +1,8 @@
 //! Connections between the processes of a cluster: certificates and the cluster token.
 //!
-//! Certificates have the DNS name [`CERTIFICATE_NAME`], so that they are valid for any address. A worker's own
-//! has only [`WORKER_NAME`], so nobody takes it for a coordinator. With TLS, both sides must have a certificate of the cluster's authority.
+//! Certificates carry the DNS name [`CERTIFICATE_NAME`], so they are valid for any address. A
+//! worker's own certificate carries only [`WORKER_NAME`], so it cannot pass for a coordinator. With
+//! TLS, both sides need a certificate from the cluster's CA.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,30 +17,31 @@ use crate::address::Address;
 use crate::config::TlsSection;
 use crate::ids::Secret;
 
-/// The names of the cookies with sessions of the console begin with this.
+/// The name prefix of console session cookies.
 pub const SESSION_COOKIE: &str = "cohort-session-";
 /// The gRPC metadata key of the cluster token.
 pub const TOKEN_KEY: &str = "cohort-token";
-/// The gRPC metadata key with which another coordinator names the leader's address.
+/// The gRPC metadata key in which a follower reports the leader's address.
 pub const LEADER_KEY: &str = "cohort-leader";
-/// The gRPC metadata key that is set if no majority of the coordinators answers. Trying again does not
-/// help until more coordinators run.
+/// The gRPC metadata key that is set if no majority of coordinators responds. Retrying does not
+/// help until more coordinators are running.
 pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
 /// The gRPC metadata key that is set if the leader does not know the identity of a worker.
 pub const REVOKED_KEY: &str = "cohort-revoked";
 /// The gRPC metadata key with which the leader tells a worker which object marks the cluster's store.
 pub const STORE_MARK_KEY: &str = "cohort-store-mark";
-/// The header with the id of a request, in every answer over HTTP or gRPC.
+/// The header with the request id, present in every HTTP and gRPC response.
 pub const REQUEST_ID_KEY: &str = "x-cohort-request-id";
 
-/// A coordinator's own port answers 204 here if it also takes the HTTP requests of keys and jobs.
+/// A coordinator's main port responds with 204 at this path if it also accepts HTTP requests made
+/// with keys or job credentials.
 pub const HTTP_PROBE_PATH: &str = "/cohort/http";
 
 /// Longest time to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two checks of an idle connection, which find out that a host is gone.
+/// The interval between keepalive pings on an idle connection, which detect a host that is gone.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Longest time to answer such a check.
+/// The timeout for the response to a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Invalid certificates or an invalid token.
@@ -59,7 +61,8 @@ pub enum ConnectError {
     },
 }
 
-/// A connection that opens when it is first used, and again after a failure. It follows the files of `[tls]`; cheap to clone.
+/// A connection that opens on first use, and again after a failure. It picks up changes to the
+/// `[tls]` files, and is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Link(Arc<Renewed<(Endpoint, Channel)>>);
 
@@ -73,24 +76,26 @@ impl Link {
         Ok(Self(Arc::new(Renewed::new(tls, open)?)))
     }
 
-    /// The connection that all its users share.
+    /// Returns the channel that all clones share.
     pub fn channel(&self) -> Channel {
-        self.0.get().1
+        let (_, channel) = self.0.get();
+        channel
     }
 
-    /// Where it leads.
+    /// Returns the remote address.
     pub fn address(&self) -> Option<Address> {
         let (endpoint, _) = self.0.get();
         endpoint.uri().authority().and_then(|it| it.as_str().parse().ok())
     }
 
-    /// Another connection to the same address.
+    /// Opens a separate channel to the same address.
     pub fn separate(&self) -> Channel {
-        self.0.get().0.connect_lazy()
+        let (endpoint, _) = self.0.get();
+        endpoint.connect_lazy()
     }
 }
 
-/// The client's side of a connection. It uses TLS if there are certificates.
+/// Configures the client side of a connection, with TLS if there are certificates.
 pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, ConnectError> {
     let scheme = if tls.is_enabled() { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?
@@ -102,6 +107,7 @@ pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, Connect
     if !tls.is_enabled() {
         return Ok(endpoint);
     }
+
     let ca = Certificate::from_pem(read_file("tls.ca", &tls.ca)?);
     let mut config = ClientTlsConfig::new().ca_certificate(ca).domain_name(CERTIFICATE_NAME);
     // A user with a key has no certificate.
@@ -109,6 +115,7 @@ pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, Connect
         let certificate = read_file("tls.certificate", &tls.certificate)?;
         config = config.identity(Identity::from_pem(certificate, read_file("tls.key", &tls.key)?));
     }
+
     Ok(endpoint.tls_config(config)?)
 }
 
@@ -123,7 +130,7 @@ pub fn read_token(path: &Path) -> Result<Secret, ConnectError> {
     Ok(Secret::new(token))
 }
 
-/// The token as gRPC metadata. It is marked as sensitive, so that it is never logged.
+/// Returns the token as gRPC metadata, marked as sensitive so that it is never logged.
 pub fn token_metadata(token: &Secret) -> Option<MetadataValue<Ascii>> {
     let mut value = MetadataValue::try_from(token.reveal()).ok()?;
     value.set_sensitive(true);

@@ -1,8 +1,9 @@
 //! The control socket of a rank or replica: its standard input is one end of a socket pair, and the
 //! worker has the other end. Both sides send JSON, one document per line.
 //!
-//! A separate thread reads the orders, so that an order to leave the group interrupts a blocked
-//! collective operation at once. End of file means that the worker is gone, and the rank exits.
+//! The worker sends *orders*, and the rank sends *reports*. A separate thread reads the orders, so
+//! that an order to leave the group interrupts a blocked collective operation at once. End of file
+//! means that the worker is gone, and the rank exits.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
@@ -26,11 +27,11 @@ pub struct ControlError(pub String);
 /// Exit code of a rank whose worker is gone.
 const EXIT_ORPHANED: i32 = 10;
 
-/// Interrupts the group. It gets the reason.
+/// Interrupts the process group, given the reason.
 type AbortHook = Box<dyn Fn(&str) + Send>;
 /// Returns the flight log with at most this number of operations.
 type FlightHook = Box<dyn Fn(usize) -> FlightLog + Send>;
-/// Returns the stacks of this process's threads, and what is missing.
+/// Returns the stacks of this process's threads, and the reason for any that are missing.
 type StacksHook = fn() -> (Vec<(u32, Vec<StackFrame>)>, String);
 
 /// Both directions of the control socket; cheap to clone.
@@ -62,7 +63,7 @@ pub fn die_with_parent() -> Result<(), ControlError> {
         .map_err(|e| ControlError(format!("cannot set the parent-death signal: {e}")))
 }
 
-/// The orders that the rank waits for: the assignment, the peers, the next generation.
+/// Receives the orders that a rank waits for: its assignment, its peers and the next generation.
 pub struct Orders {
     receiver: Receiver<RankOrder>,
 }
@@ -79,10 +80,11 @@ impl Control {
                     .into(),
             ));
         }
+
         Self::over(socket, || std::process::exit(EXIT_ORPHANED))
     }
 
-    /// Uses any socket; `orphaned` is called when the other end is closed.
+    /// Uses any socket as the control socket. `on_disconnect` is called when the other end closes.
     pub fn over(
         socket: UnixStream,
         orphaned: impl FnOnce() + Send + 'static,
@@ -91,6 +93,7 @@ impl Control {
         let shared = Arc::new(Shared::default());
         let (sender, receiver) = channel();
         let control = Self { writer: Arc::new(Mutex::new(socket)), shared };
+
         let for_thread = control.clone();
         std::thread::Builder::new()
             .name("control".into())
@@ -99,6 +102,7 @@ impl Control {
                 orphaned();
             })
             .map_err(|e| ControlError(e.to_string()))?;
+
         Ok((control, Orders { receiver }))
     }
 
@@ -120,22 +124,22 @@ impl Control {
         self.shared.interrupted.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the rank was ordered to leave its current group at once.
+    /// Returns whether the rank was ordered to leave its current group at once.
     pub fn is_interrupted(&self) -> bool {
         self.shared.interrupted.load(Ordering::Relaxed)
     }
 
-    /// Whether the ranks must leave their group after this step.
+    /// Returns whether the ranks must leave their group after this step.
     pub fn pause_requested(&self) -> bool {
         self.shared.pause.load(Ordering::Relaxed)
     }
 
-    /// Whether the rank was asked to stop since the last [`RankOrder::Regroup`].
+    /// Returns whether the rank was asked to stop since the last [`RankOrder::Regroup`].
     pub fn stop_requested(&self) -> bool {
         self.shared.stop.load(Ordering::Acquire)
     }
 
-    /// Whether it was asked to stop with a model.
+    /// Returns whether the rank was asked to stop and export its model.
     pub fn model_requested(&self) -> bool {
         self.stop_requested() && self.shared.with_model.load(Ordering::Relaxed)
     }
@@ -167,6 +171,7 @@ impl Control {
             };
             control.answer(&RankReport::Stacks { threads, absent });
         };
+
         if let Err(error) = std::thread::Builder::new().name(TELLING_THREAD.into()).spawn(answer) {
             tracing::warn!(%error, "cannot start the thread that reads the stacks");
         }
@@ -187,7 +192,7 @@ impl Control {
 }
 
 impl Orders {
-    /// The next order, if one has arrived.
+    /// Returns the next order, if one has arrived.
     pub fn try_next(&self) -> Option<RankOrder> {
         self.receiver.try_recv().ok()
     }
@@ -215,6 +220,7 @@ fn read_orders(socket: UnixStream, control: &Control, sender: &Sender<RankOrder>
             Ok(n) if n > 0 && line.ends_with(b"\n") => {}
             _ => return,
         }
+
         match serde_json::from_slice::<RankOrder>(&line) {
             Ok(order) => handle(order, control, sender),
             Err(error) => tracing::error!(%error, "cannot read an order of the worker"),
@@ -298,11 +304,13 @@ mod tests {
         order(fence());
         taken();
         assert!(control.stop_requested());
+
         order(regroup(2));
         order(fence());
         taken();
         taken();
         assert!(!control.stop_requested(), "it was for the previous group");
+
         // Sent before the rank enters the next generation, but meant for it.
         order(regroup(3));
         order(leave());

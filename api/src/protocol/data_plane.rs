@@ -17,13 +17,13 @@ pub struct DataPlane {
     pub streams: u32,
     /// Whether ranks on one host exchange data through shared memory.
     pub shared_memory: bool,
-    /// Certificates; absent: no encryption.
+    /// The certificates. `None` if traffic is not encrypted.
     pub tls: Option<TlsSection>,
 }
 
 impl DataPlane {
-    /// The settings of a worker. If there are certificates, ranks use them for every address, also for a
-    /// loopback address, so that all workers follow the same rule.
+    /// Returns a worker's data plane settings. If there are certificates, ranks use them even on
+    /// loopback, so that all workers follow the same rule.
     pub fn of(config: &ClusterConfig) -> Self {
         let worker = &config.worker;
         let encrypts = config.tls.is_enabled() && !worker.plaintext_data;
@@ -44,10 +44,13 @@ mod tests {
     fn ranks_encrypt_if_there_are_certificates_unless_the_user_turns_it_off() {
         let mut config = ClusterConfig::default();
         assert_eq!(DataPlane::of(&config).tls, None);
+
         config.tls.ca = "ca.pem".into();
         assert_eq!(DataPlane::of(&config).tls, Some(config.tls.clone()), "on loopback, too");
+
         config.worker.data_address = Some(IpAddr::from([10, 0, 0, 1]));
         assert_eq!(DataPlane::of(&config).tls, Some(config.tls.clone()));
+
         config.worker.plaintext_data = true;
         assert_eq!(DataPlane::of(&config).tls, None);
     }

@@ -11,23 +11,25 @@ use crate::ids::{Rank, TaskId};
 /// The worker's folder for copies of training data.
 pub const SCRATCH_VARIABLE: &str = "COHORT_SCRATCH";
 
-/// Set for a program whose changes to its working folder are its own until it ends. It names a folder with the next five.
+/// Set for a program with a private working folder, where changes stay private until the program
+/// ends. The value is a folder that contains the five `PRIVATE_*` entries below.
 pub const APART_VARIABLE: &str = "COHORT_APART";
-/// A link to its working folder.
+/// A symlink to the program's working folder.
 pub const APART_FOLDER: &str = "folder";
-/// What it has written there, if that is an overlay.
+/// The files that the program has written, if the working folder is an overlay.
 pub const APART_WRITTEN: &str = "upper";
-/// A link to the place for copies that outlive it.
+/// A symlink to the location for copies that outlive the program.
 pub const APART_COPIES: &str = "copies";
-/// A folder for requests to its worker. A client creates an empty file with the extension [`SYNC_PUBLISH`] or
-/// [`SYNC_REFRESH`]. The worker writes the answer into that file, and deletes it. The answer is the JSON of a
-/// `Result<Vec<String>, String>`, with the relative paths that could not be published.
+/// A folder for requests to the worker. A client creates an empty file with the extension
+/// [`SYNC_PUBLISH`] or [`SYNC_REFRESH`]. The worker writes the response into that file, and deletes
+/// it. The response is the JSON of a `Result<Vec<String>, String>`, with the relative paths that
+/// could not be published.
 pub const APART_REQUESTS: &str = "requests";
-/// Exists once the program's changes have been published before its end.
+/// A marker file that exists once changes have been published while the program was still running.
 pub const APART_PUBLISHED: &str = "published";
-/// Asks to copy the program's changes to the user's folder now.
+/// Requests that the program's changes be copied to the user's folder now.
 pub const SYNC_PUBLISH: &str = "publish";
-/// Asks to show the program what its jobs have written to the user's folder.
+/// Requests that the program see what its jobs have written to the user's folder.
 pub const SYNC_REFRESH: &str = "refresh";
 
 /// For a trial with a private working folder: the metric that its search minimizes.
@@ -38,7 +40,7 @@ pub const MAXIMIZE_VARIABLE: &str = "COHORT_MAXIMIZE";
 /// Longest value of `TF_CONFIG`. Linux allows 128 KiB.
 const TF_CONFIG_BYTES_MAX: usize = 100_000;
 
-/// What the variables depend on.
+/// A task's position in its workload, from which its environment variables are derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskPlace<'a> {
     /// The task.
@@ -53,7 +55,8 @@ pub struct TaskPlace<'a> {
     pub threads: u32,
 }
 
-/// The variables that a task gets besides the worker's own. They never contain a secret.
+/// Returns the variables that a task gets in addition to the worker's own. They never contain a
+/// secret.
 pub fn task_environment(place: &TaskPlace<'_>) -> BTreeMap<&'static str, String> {
     let threads = place.threads.to_string();
     BTreeMap::from([
@@ -68,7 +71,8 @@ pub fn task_environment(place: &TaskPlace<'_>) -> BTreeMap<&'static str, String>
     ])
 }
 
-/// The variables with which the processes of a command find each other. `peers` are their addresses, by rank.
+/// Returns the variables with which a command's processes find each other. `peers` holds their
+/// addresses in rank order.
 ///
 /// `PET_*` are the arguments of torchrun: if the command is `torchrun train.py`, its processes form one group.
 pub fn rendezvous_environment(peers: &[SocketAddr], rank: Rank) -> BTreeMap<&'static str, String> {
@@ -83,6 +87,7 @@ pub fn rendezvous_environment(peers: &[SocketAddr], rank: Rank) -> BTreeMap<&'st
         ("PET_NODE_RANK", rank.0.to_string()),
         ("JAX_COORDINATOR_ADDRESS", first.to_string()),
     ]);
+
     let task = json!({ "type": "worker", "index": rank.0 });
     let tensorflow = json!({ "cluster": { "worker": peers }, "task": task }).to_string();
     if peers.len() > 1 && tensorflow.len() <= TF_CONFIG_BYTES_MAX {

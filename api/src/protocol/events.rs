@@ -1,4 +1,4 @@
-//! The reports of a running job about steps, checkpoints and the finished model.
+//! Events that a running job reports about its steps, checkpoints and finished model.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ pub use crate::records::CheckpointFact;
 use crate::records::JobStatus;
 pub use crate::spec::model::ModelFact;
 
-/// The parts of one step's time, in seconds. Data, compute, communication and checkpoint add up to
-/// `total`.
+/// A breakdown of one step's time, in seconds. Data, compute, communication and checkpoint add up
+/// to `total`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StepTime {
     /// The whole step.
@@ -19,13 +19,13 @@ pub struct StepTime {
     pub data: f64,
     /// Forward pass, backward pass and optimiser.
     pub compute: f64,
-    /// Communication with other ranks during which nothing was computed.
+    /// Communication with other ranks that did not overlap with computation.
     pub communication: f64,
-    /// The mean of `communication` over all ranks, in the previous step; absent in the first step of a
-    /// generation.
+    /// The mean of `communication` over all ranks in the previous step. `None` in the first step of
+    /// a generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub communication_mean: Option<f64>,
-    /// The whole time in which gradients were exchanged, also during the backward pass.
+    /// The total time spent exchanging gradients, including the overlap with the backward pass.
     #[serde(default)]
     pub communication_total: f64,
     /// Time for which training waited for a checkpoint.
@@ -41,7 +41,7 @@ pub struct StepMetrics {
     pub last_step: Step,
     /// Passes over the data so far.
     pub epoch: f64,
-    /// Mean training loss of all samples of the step; absent if the algorithm has none.
+    /// Mean training loss over the step's samples. `None` if the algorithm has no loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<f64>,
     /// The share of the step's targets that were predicted correctly; only for a neural network.
@@ -57,11 +57,11 @@ pub struct StepMetrics {
     pub samples_per_second: f64,
     /// Tokens per second in this step, over all ranks; 0 if samples have no tokens.
     pub tokens_per_second: f64,
-    /// The parts of the step's time.
+    /// The breakdown of the step's time.
     pub time: StepTime,
-    /// The most memory that rank 0 has used so far, in bytes.
+    /// The peak memory use of rank 0 so far, in bytes.
     pub memory_bytes: u64,
-    /// The slowest rank of the previous step; absent if there is only one rank.
+    /// The slowest rank of the previous step. `None` if there is only one rank.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slowest: Option<Slowest>,
 }
@@ -71,7 +71,7 @@ pub struct StepMetrics {
 pub struct Slowest {
     /// The rank.
     pub rank: Rank,
-    /// Its time per microbatch, divided by the median of all ranks.
+    /// The rank's time per microbatch, divided by the median of all ranks.
     pub ratio: f64,
 }
 
@@ -97,15 +97,15 @@ pub enum JobEvent {
     Evaluation(Evaluation),
     /// A checkpoint is complete.
     Checkpoint(CheckpointFact),
-    /// Another event that users should know, such as a slow rank.
+    /// Any other event that users should know about, such as a slow rank.
     Note {
-        /// The generation in which it happened.
+        /// The generation in which the event happened.
         generation: Generation,
         /// The rank, if it is about one.
         rank: Option<Rank>,
         /// One sentence.
         text: String,
-        /// Whether it is shown also to users who see only the output of their program.
+        /// Whether the note is also shown to users who otherwise see only their program's output.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_warning: bool,
     },

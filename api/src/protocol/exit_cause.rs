@@ -1,4 +1,4 @@
-//! How the process of a task ended, for people and for decisions.
+//! How a task's process ended. The cause is shown to users and drives retry decisions.
 
 use std::fmt;
 
@@ -11,48 +11,48 @@ use crate::units::ByteSize;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "cause", rename_all = "kebab-case")]
 pub enum ExitCause {
-    /// It exited with code 0.
+    /// The process exited with code 0.
     Completed,
-    /// It exited with another code.
+    /// The process exited with a nonzero code.
     Code {
         /// The exit code.
         code: i32,
         /// The error that it reported, or its last line on standard error.
         message: String,
-        /// Whether it can help to try again; false for a mistake of the user.
+        /// Whether retrying can help. False for a user error.
         retryable: bool,
         /// The damaged checkpoint that it reported, see [`RankReport::Failed`](super::session::RankReport::Failed).
         #[serde(default, skip_serializing_if = "Option::is_none")]
         damaged: Option<Step>,
     },
-    /// A signal ended it.
+    /// A signal ended the process.
     Signal {
         /// The signal's number.
         signal: i32,
-        /// Its last line on standard error, if any.
+        /// The last line on standard error, if any.
         message: String,
     },
-    /// It was killed because it used more memory than its limit.
+    /// The process was killed for exceeding its memory limit.
     OutOfMemory {
         /// The limit.
         limit: ByteSize,
     },
-    /// The worker killed it.
+    /// The worker killed the process.
     Killed {
-        /// Why.
+        /// Why the process was killed.
         reason: String,
     },
     /// The connection to its worker is lost, or the worker has restarted.
     WorkerLost {
-        /// What is known.
+        /// The known details of the loss.
         reason: String,
     },
     /// The process could not be started.
     NotStarted {
-        /// Why.
+        /// Why the start failed.
         reason: String,
     },
-    /// It still runs, but its group is broken although no process of the group has ended.
+    /// The process still runs, but its group is broken even though no member has ended.
     GroupBroken {
         /// The error that it reported.
         message: String,
@@ -70,7 +70,7 @@ pub enum SetupFailure {
 }
 
 impl ExitCause {
-    /// Whether it can help to try again.
+    /// Returns whether retrying can help.
     pub fn is_retryable(&self) -> bool {
         !matches!(self, Self::Code { retryable: false, .. })
     }
@@ -82,6 +82,7 @@ impl fmt::Display for ExitCause {
             "" => String::new(),
             text => format!(": {text}"),
         };
+
         match self {
             Self::Completed => write!(f, "completed"),
             Self::Code { code, message, .. } => {
@@ -111,7 +112,7 @@ impl fmt::Display for ExitCause {
     }
 }
 
-/// The size with a space before the unit: "512 MiB".
+/// Formats a size with a space before the unit: "512 MiB".
 fn spaced(size: ByteSize) -> String {
     let text = size.to_string();
     let unit = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());

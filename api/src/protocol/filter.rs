@@ -1,10 +1,13 @@
-//! Reads the filter of a list: conditions such as `metrics.loss < 0.5`, joined by `and`.
+//! Parses list filters: conditions such as `metrics.loss < 0.5`, joined by `and`.
+
+mod error;
 
 use std::iter::Peekable;
 use std::vec::IntoIter;
 
 use serde_json::Value;
 
+pub use self::error::FilterSyntaxError;
 use super::query::{Condition, Operator};
 
 const OPERATORS: &str = "=, !=, <, <=, >, >=, contains, in or not in";
@@ -16,15 +19,15 @@ enum Token {
     Sign(String),
 }
 
-/// A token and the number of its first character, from 1.
+/// A token and the 1-based position of its first character.
 type Placed = (Token, usize);
 type Tokens = Peekable<IntoIter<Placed>>;
 
-/// The conditions of a filter.
+/// Parses a filter into its conditions.
 ///
 /// # Errors
-/// What was found, where, and what was expected.
-pub fn parse(text: &str) -> Result<Vec<Condition>, String> {
+/// The error says what was found, where, and what was expected.
+pub fn parse(text: &str) -> Result<Vec<Condition>, FilterSyntaxError> {
     let (mut tokens, mut conditions) = (tokens(text)?.into_iter().peekable(), Vec::new());
     loop {
         conditions.push(condition(&mut tokens)?);
@@ -32,10 +35,8 @@ pub fn parse(text: &str) -> Result<Vec<Condition>, String> {
             None => return Ok(conditions),
             Some(token) if is(&token, "and") => {}
             Some(token) if is(&token, "or") => {
-                return Err(format!(
-                    "there is no `or` (character {}): for several values write `state in (failed, stopped)`",
-                    token.1
-                ));
+                let (_, position) = token;
+                return Err(FilterSyntaxError::UnsupportedOr { position });
             }
             other => return Err(expected("`and`; put a value with spaces in quotes", other)),
         }
@@ -46,21 +47,22 @@ fn is((token, _): &Placed, text: &str) -> bool {
     matches!(token, Token::Word(found) | Token::Sign(found) if found.eq_ignore_ascii_case(text))
 }
 
-fn expected(what: &str, found: Option<Placed>) -> String {
+fn expected(what: &'static str, found: Option<Placed>) -> FilterSyntaxError {
     match found {
         Some((Token::Word(text) | Token::Quoted(text) | Token::Sign(text), at)) => {
             let text: String = text.chars().take(40).collect();
-            format!("found `{}` at character {at}, expected {what}", text.escape_debug())
+            FilterSyntaxError::UnexpectedToken { token: text, position: at, expected: what }
         }
-        None => format!("it ends too early: expected {what}"),
+        None => FilterSyntaxError::UnexpectedEnd { expected: what },
     }
 }
 
-fn condition(tokens: &mut Tokens) -> Result<Condition, String> {
+fn condition(tokens: &mut Tokens) -> Result<Condition, FilterSyntaxError> {
     let field = match tokens.next() {
         Some((Token::Word(field) | Token::Quoted(field), _)) => field,
         other => return Err(expected("a field, as in `metrics.loss < 0.5`", other)),
     };
+
     let is_negated = tokens.next_if(|token| is(token, "not")).is_some();
     let operators: &[_] = match is_negated {
         true => &[("in", Operator::NotIn)],
@@ -76,15 +78,18 @@ fn condition(tokens: &mut Tokens) -> Result<Condition, String> {
             ("in", Operator::In),
         ],
     };
+
     let token = tokens.next();
     let Some((_, operator)) =
         operators.iter().find(|(text, _)| token.as_ref().is_some_and(|it| is(it, text)))
     else {
         return Err(expected(if is_negated { "`in`" } else { OPERATORS }, token));
     };
+
     if !matches!(operator, Operator::In | Operator::NotIn) {
         return Ok(Condition::new(&field, *operator, value(tokens)?));
     }
+
     let mut values = Vec::new();
     loop {
         match tokens.next() {
@@ -99,8 +104,9 @@ fn condition(tokens: &mut Tokens) -> Result<Condition, String> {
     }
 }
 
-/// Numbers stay texts. The coordinator knows which fields compare them as numbers.
-fn value(tokens: &mut Tokens) -> Result<Value, String> {
+/// Parses a value. Numbers stay strings, because the coordinator knows which fields compare
+/// numerically.
+fn value(tokens: &mut Tokens) -> Result<Value, FilterSyntaxError> {
     match tokens.next() {
         Some(token) if is(&token, "null") => Ok(Value::Null),
         Some((Token::Word(text) | Token::Quoted(text), _)) => Ok(text.into()),
@@ -108,16 +114,17 @@ fn value(tokens: &mut Tokens) -> Result<Value, String> {
     }
 }
 
-fn tokens(text: &str) -> Result<Vec<Placed>, String> {
+fn tokens(text: &str) -> Result<Vec<Placed>, FilterSyntaxError> {
     let (mut at, mut counted) = (1, 0);
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
         let offset = text.len() - rest.len();
         (at, counted) = (at + text[counted..offset].chars().count(), offset);
+
         let until = |ends: fn(char) -> bool| rest.find(ends).unwrap_or(rest.len());
         let (token, length) = match first {
             '\'' | '"' => {
-                let open = || format!("the quote {first} at character {at} is not closed");
+                let open = || FilterSyntaxError::UnclosedQuote { quote: first, position: at };
                 let end = rest[1..].find(first).ok_or_else(open)?;
                 (Token::Quoted(rest[1..=end].to_owned()), end + 2)
             }
@@ -131,6 +138,7 @@ fn tokens(text: &str) -> Result<Vec<Placed>, String> {
                 (Token::Word(rest[..end].to_owned()), end)
             }
         };
+
         tokens.push((token, at));
         rest = rest[length..].trim_start();
     }
@@ -168,7 +176,7 @@ mod tests {
             ("a in b", "found `b` at character 6, expected a list"),
             ("é = 'b", "the quote ' at character 5 is not closed"),
         ] {
-            let error = parse(text).expect_err(text);
+            let error = parse(text).expect_err(text).to_string();
             assert!(error.starts_with(message), "{text}: {error}");
         }
     }
@@ -179,6 +187,7 @@ mod tests {
             "a", "é", " ", "\n", "'", "\"", "(", ")", ",", "<", "=", "!", " and ", " in ", " not ",
             "null",
         ];
+
         let (mut seed, mut read) = (7_u64, 0);
         for _ in 0..20_000 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -186,9 +195,10 @@ mod tests {
             let text: String = (0..=seed >> 61).map(piece).collect();
             match parse(&text) {
                 Ok(conditions) => read += conditions.len(),
-                Err(error) => assert!(!error.contains('\n'), "{text:?}: {error}"),
+                Err(error) => assert!(!error.to_string().contains('\n'), "{text:?}: {error}"),
             }
         }
+
         assert!(read > 10, "{read}");
     }
 }

@@ -2,5 +2,5 @@
 
 use std::time::Duration;
 
-/// Longest time of a check. Parts that are not finished by then have failed.
+/// The timeout of a health check. Parts that have not finished by then count as failed.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(10);

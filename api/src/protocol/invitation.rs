@@ -11,38 +11,42 @@ use crate::address::Address;
 use crate::config::ClusterConfig;
 use crate::ids::Secret;
 
-/// The name with which the time of expiry is encrypted.
+/// The name under which an invitation's expiry time is encrypted.
 pub const EXPIRY: &str = "invitation";
 
-/// What a new host needs to reach the coordinators. Its text is one word. It must be kept secret: until it expires,
-/// whoever has it can join. While roles are off, that yields the cluster's token.
+/// Everything a new host needs to reach the coordinators, encoded as a single word. It must be kept
+/// secret, because anyone who has it can join until it expires. While roles are disabled, joining
+/// reveals the cluster token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Invitation {
     /// The coordinators.
     pub coordinators: Vec<Address>,
-    /// If the cluster has certificates: that of its authority, one that expires with the invitation, and its key.
+    /// If the cluster uses TLS: the CA certificate, a certificate that expires with the invitation,
+    /// and its key.
     pub tls: Option<[Secret; 3]>,
-    /// When it expires, in milliseconds since the Unix epoch.
+    /// When the invitation expires, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    /// The same, encrypted with the cluster's token. If its uses are counted, a space and the id of its record follow.
+    /// The expiry time, encrypted with the cluster token. If uses are counted, a space and the id
+    /// of the invitation's record follow.
     pub pass: Secret,
 }
 
-/// What a new host gets for a valid invitation.
+/// The credentials and settings that a new host receives for a valid invitation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WorkerSettings {
-    /// The cluster's token. Empty: the worker has an identity, and uses its own key.
+    /// The cluster token. Empty if the worker has its own identity and key.
     pub token: Secret,
-    /// The JSON of its own certificate and key, encrypted with the pass of the invitation.
+    /// The JSON of the worker's own certificate and key, encrypted with the invitation's `pass`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed_tls: Option<String>,
-    /// The contents of the coordinator's files `tls.ca`, `tls.certificate` and `tls.key`, if it gets the token.
+    /// The contents of the coordinator's `tls.ca`, `tls.certificate` and `tls.key` files, if the
+    /// worker gets the token.
     pub tls: Option<[Secret; 3]>,
     /// The settings of the coordinator.
     pub config: ClusterConfig,
 }
 
-/// A text that is no invitation.
+/// A string that is not a valid invitation.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the invitation is invalid or incomplete: copy everything that `cluster invite` has printed"

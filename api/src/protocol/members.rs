@@ -1,4 +1,5 @@
-//! Remembers where the coordinators are, so that a host finds them after all those in its cluster.toml were replaced.
+//! Persists the coordinators' addresses, so that a host still finds the cluster after every
+//! coordinator in its cluster.toml has been replaced.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,20 +20,21 @@ pub struct AddressBook {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Learned {
-    /// How often the members had changed.
+    /// Number of membership changes when the list was saved.
     changes: u64,
     present: Vec<Address>,
-    /// All that were ever configured or learned. They tell this cluster from another one that uses the same folder.
+    /// Every address ever configured or learned. These distinguish this cluster from another that
+    /// uses the same folder.
     seen: BTreeSet<Address>,
 }
 
 impl AddressBook {
-    /// The book in a cluster's folder.
+    /// Opens the address book in a cluster's folder.
     pub fn new(dir: &Path, configured: &[Address]) -> Self {
         Self { file: Some(dir.join(FILE)), configured: configured.to_vec() }
     }
 
-    /// Those that were learned, and then the configured ones.
+    /// Returns the learned addresses, followed by the configured ones.
     pub fn addresses(&self) -> Vec<Address> {
         let mut all = self.read().present;
         let others: Vec<_> = self.configured.iter().filter(|it| !all.contains(it)).collect();
@@ -40,15 +42,17 @@ impl AddressBook {
         all
     }
 
-    /// Notes the members after so many changes, unless later ones are known.
+    /// Saves the members as of `change_count` membership changes, unless a newer list is known.
     pub fn note(&self, changes: u64, present: &[Address]) {
         let (Some(file), mut learned) = (&self.file, self.read()) else { return };
         let is_configured = present.iter().all(|it| self.configured.contains(it));
         if changes <= learned.changes || (is_configured && learned.present.is_empty()) {
             return;
         }
+
         learned.seen.extend(self.configured.iter().chain(present).cloned());
         (learned.changes, learned.present) = (changes, present.to_vec());
+
         let write = || -> std::io::Result<()> {
             // Several processes may use the folder.
             let own = file.with_extension(std::process::id().to_string());
@@ -82,14 +86,17 @@ mod tests {
         let at = |hosts: &str| -> Vec<Address> {
             hosts.chars().map(|host| format!("{host}:1").parse().expect("an address")).collect()
         };
+
         let book = AddressBook::new(dir.path(), &at("abc"));
         book.note(1, &at("ab"));
         assert!(!dir.path().join(FILE).exists());
+
         book.note(7, &at("cde"));
         book.note(4, &at("bcd"));
         assert_eq!(book.addresses(), at("cdeab"));
         assert_eq!(AddressBook::new(dir.path(), &at("a")).addresses(), at("cdea"));
         assert_eq!(AddressBook::new(dir.path(), &at("x")).addresses(), at("x"));
+
         fs::write(dir.path().join(FILE), "{").expect("written");
         assert_eq!(book.addresses(), at("abc"));
     }

@@ -1,4 +1,4 @@
-//! What processes send to each other, and how they connect.
+//! The messages that processes exchange, and how they connect.
 
 pub mod app;
 pub mod command;
@@ -11,10 +11,12 @@ pub(crate) mod exit_cause;
 pub mod filter;
 pub mod health;
 pub mod invitation;
+pub mod legacy_text;
 pub mod members;
 pub mod offload;
 pub mod query;
 pub mod renewal;
+pub mod row_error;
 pub mod session;
 pub mod stored;
 pub mod tenant;

@@ -1,10 +1,11 @@
-//! The heavy tasks of the leader, which run in a process of their own, on a worker if there is one.
+//! Heavy tasks that the leader offloads to a separate process, on a worker if there is one.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::legacy_text;
 use crate::protocol::tenant::Reach;
 use crate::units::ByteSize;
 
@@ -13,49 +14,77 @@ use crate::units::ByteSize;
 pub struct Offload {
     /// The type of the task.
     pub work: String,
-    /// Its input.
+    /// The task's input.
     pub input: Value,
-    /// The memory that its process may use; 0: half of that of the host.
+    /// The process's memory limit. 0 means half of the host's memory.
     pub memory: ByteSize,
-    /// The address of the leader's store.
+    /// The URI of the leader's store.
     pub store: String,
-    /// The leader's user, if the task writes files that must belong to it.
+    /// The leader's uid, if the task writes files that must belong to that user.
     pub user: Option<u32>,
-    /// Variables of the leader that its process gets.
+    /// The leader's environment variables to pass to the process.
     pub environment: BTreeMap<String, String>,
-    /// The paths that it may use, while roles are on.
+    /// The paths that the task may use, if roles are enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Reach>,
 }
 
-/// How an attempt at a task has ended.
+/// How an attempt at an offloaded task ended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// With this output.
+    /// The task succeeded with this output.
     Done(Value),
-    /// With an error of its handler.
+    /// The task's handler returned an error.
     Failed(TaskError),
-    /// It has exhausted its memory or panicked, and would do so again.
+    /// The task ran out of memory or panicked, and would do so again.
     Crashed(String),
-    /// Its process was killed, or its worker was lost.
+    /// The process was killed, or its worker was lost.
     Lost(String),
-    /// This host cannot run it.
+    /// This host cannot run the task.
     NotStarted(String),
 }
 
 /// Why a task has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskError {
-    /// For the user.
+    /// The message for the user.
     pub message: String,
-    /// Whether it may work later, such as when the store answers again.
+    /// Whether a retry may succeed, for example once the store responds again.
     pub is_temporary: bool,
+    /// The cause, if the leader treats it specially. Earlier releases send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<TaskErrorCode>,
+}
+
+/// The causes of failed tasks that the leader tells apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TaskErrorCode {
+    /// The store is unavailable or full.
+    StoreUnavailable,
+    /// A code of a later release.
+    #[serde(other)]
+    Unknown,
 }
 
 impl TaskError {
+    /// The error of an attempt that found the store unavailable or full.
+    pub fn store_unavailable(error: impl std::fmt::Display) -> Self {
+        let message = format!("{}{error}", legacy_text::STORE_WAIT_PREFIX);
+        Self { message, is_temporary: true, code: Some(TaskErrorCode::StoreUnavailable) }
+    }
+
+    /// Whether the task failed because the store is unavailable or full.
+    pub fn is_store_unavailable(&self) -> bool {
+        match self.code {
+            Some(code) => code == TaskErrorCode::StoreUnavailable,
+            None => self.is_temporary && legacy_text::is_store_wait(&self.message),
+        }
+    }
+
     /// An error after which the task is not repeated.
     pub fn lasting(error: impl ToString) -> Self {
-        Self { message: error.to_string(), is_temporary: false }
+        Self { message: error.to_string(), is_temporary: false, code: None }
     }
 }

@@ -1,19 +1,20 @@
-//! Lists of records with a filter, an order and pages, and the changes that follow a list.
+//! Queries that filter, sort and paginate records, and watches that stream later changes.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Most records on a page.
+/// Maximum number of records on a page.
 pub const PAGE_RECORDS_MAX: u32 = 1_000;
-/// A page ends before it gets larger.
+/// Maximum size of a page in bytes.
 pub const PAGE_BYTES_MAX: usize = 8 << 20;
-/// The fields that records of all kinds have. One that ends with a dot stands for all that begin with it.
+/// The fields that records of every kind have. An entry that ends with a dot matches all fields
+/// with that prefix.
 pub const FIELDS: &[&str] = &[
     "kind", "id", "name", "user", "parent", "state", "reason", "created", "ended", "text",
     "inputs", "outputs", "project", "tags.",
 ];
 
-/// Whether a field is among `known`, which are written as in [`FIELDS`].
+/// Returns whether a field is among `known`, whose entries are written as in [`COMMON_FIELDS`].
 pub fn has_field(known: &[&str], field: &str) -> bool {
     known.iter().any(|known| match known.ends_with('.') {
         true => field.len() > known.len() && field.starts_with(known),
@@ -21,7 +22,7 @@ pub fn has_field(known: &[&str], field: &str) -> bool {
     })
 }
 
-/// One page of a list.
+/// A request for one page of records.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Query {
@@ -29,23 +30,24 @@ pub struct Query {
     pub kinds: Vec<String>,
     /// Conditions that must all hold.
     pub filter: Vec<Condition>,
-    /// The field by which records are sorted; absent: `created`. Records without it come last.
+    /// The field to sort by, `created` by default. Records without the field come last.
     pub order: Option<String>,
     /// Whether the largest come first.
     pub descending: bool,
-    /// Most records on the page; absent: as many as a page can have.
+    /// Maximum number of records on the page. Defaults to as many as a page can hold.
     pub limit: Option<u32>,
-    /// From the former page of the same query.
+    /// The cursor returned with the previous page of the same query.
     pub cursor: Option<String>,
-    /// Refuses the name of a metric or hyperparameter that no record has. It is for names that a user has typed.
+    /// Whether to refuse metric and hyperparameter names that no record has. Meant for names typed
+    /// by a user.
     pub checks_names: bool,
-    /// What the answer has.
+    /// The contents of the response.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub wanted: Wanted,
 }
 
 impl Query {
-    /// The newest records of a kind whose field has a value.
+    /// Builds a query for the newest records of a kind whose `field` equals `value`.
     pub fn newest(kind: &str, field: &str, value: &str, limit: u32) -> Self {
         let (kinds, filter) =
             (vec![kind.into()], vec![Condition::new(field, Operator::Equal, value)]);
@@ -53,16 +55,18 @@ impl Query {
     }
 }
 
-/// What the answer to a [`Query`] has.
+/// Selects what the response to a [`Query`] contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Wanted {
     /// A page of whole records.
     #[default]
     Records,
-    /// A page with `kind`, `id`, `created` and these fields of each record, written as in [`FIELDS`].
+    /// A page with `kind`, `id`, `created` and these fields of each record, written as in
+    /// [`COMMON_FIELDS`].
     Cells(Vec<String>),
-    /// No page, but the sorted names of the fields of its records. Without a limit: of all records of the kinds.
+    /// The sorted field names of the page's records, instead of the records. Without a limit, this
+    /// covers all records of the kinds.
     Names,
 }
 
@@ -72,17 +76,18 @@ pub enum Wanted {
 pub struct Condition {
     /// The field.
     pub field: String,
-    /// How it is compared.
+    /// How the field is compared.
     pub operator: Operator,
-    /// A number or a text; for `in` and `not-in`, a list of them. A field that a record lacks equals only `null`.
+    /// A number or a string, or a list of them for `in` and `not-in`. A missing field equals only
+    /// `null`.
     pub value: Value,
-    /// The condition is only for the records of this kind; absent: for all.
+    /// Restricts the condition to records of this kind. With `None`, it applies to all kinds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
 }
 
 impl Condition {
-    /// For example `("state", Operator::Equal, "failed")`.
+    /// Creates a condition for all kinds, such as `("state", Operator::Equal, "failed")`.
     pub fn new(field: &str, operator: Operator, value: impl Into<Value>) -> Self {
         Self { field: field.to_owned(), operator, value: value.into(), kind: None }
     }
@@ -104,12 +109,12 @@ pub enum Operator {
     Contains,
 }
 
-/// The answer to a [`Query`].
+/// The response to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Page<T> {
     /// The records.
     pub records: Vec<Listed<T>>,
-    /// Leads to the next page; absent: this is the last one.
+    /// The cursor for the next page. `None` on the last page.
     pub cursor: Option<String>,
     /// The page contains all changes up to this version. A watch can continue from it.
     pub version: u64,
@@ -118,32 +123,34 @@ pub struct Page<T> {
 /// A record on a page.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Listed<T> {
-    /// Its kind.
+    /// The record's kind.
     pub kind: String,
     /// Grows with every write of the record.
     pub version: u64,
     /// The document.
     pub record: T,
-    /// It is a run, and its experiment is discarded. Only requests for runs of any kind are told.
+    /// Whether the record is a run whose experiment is discarded. Set only in responses to requests
+    /// for runs of any kind.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_discarded: bool,
 }
 
-/// Asks for the changes of records.
+/// A subscription to record changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Watch {
     /// The kinds of the records.
     pub kinds: Vec<String>,
-    /// Only the record with this id. Such a watch is never too old, and after version 0 it begins with the present state.
+    /// Restricts the watch to the record with this id. Such a watch never becomes too old, and
+    /// starts with the current state if `after` is 0.
     pub id: Option<String>,
-    /// The version of a [`Page`], or of the last [`Changes`].
+    /// The version of a [`QueryPage`], or of the last [`ChangeBatch`].
     pub after: u64,
 }
 
 /// One message of a watch. It may have no changes, and it may repeat one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Changes<T> {
-    /// The latest state of each record that has changed. States before it may be skipped.
+    /// The latest state of each changed record. Intermediate states may be skipped.
     pub changes: Vec<Change<T>>,
     /// The client now has all changes up to this version.
     pub version: u64,
@@ -152,10 +159,10 @@ pub struct Changes<T> {
 /// A record that has changed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Change<T> {
-    /// Its kind.
+    /// The record's kind.
     pub kind: String,
-    /// Its id.
+    /// The record's id.
     pub id: String,
-    /// The document; absent: it was deleted.
+    /// The new document. `None` if the record was deleted.
     pub record: Option<T>,
 }

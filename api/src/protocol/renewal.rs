@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Secret;
 
-/// Which of the two a request is about.
+/// The kind of secret that a renewal request is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Subject {
-    /// What coordinators and administrators show.
+    /// The cluster token, which coordinators and administrators present.
     Token,
-    /// What the keys of users and the credentials of jobs follow from.
+    /// The key from which user keys and job credentials are derived.
     SigningKey,
 }
 
 impl Subject {
-    /// Its command, and its name in the audit log.
+    /// Returns the CLI subcommand, which is also the name in the audit log.
     pub fn command(self) -> &'static str {
         match self {
             Self::Token => "token",
@@ -23,7 +23,7 @@ impl Subject {
         }
     }
 
-    /// Its name in a sentence.
+    /// Returns the name to use in a sentence.
     pub fn noun(self) -> &'static str {
         match self {
             Self::Token => "token",
@@ -32,52 +32,54 @@ impl Subject {
     }
 }
 
-/// What is done.
+/// The action that a renewal request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Step {
-    /// Nothing.
+    /// Only lists the secrets.
     List,
-    /// Makes a new one. The former ones are still accepted.
+    /// Creates a new secret. Previous ones are still accepted.
     Renew,
-    /// Stops accepting the former ones, unless something depends on them.
+    /// Stops accepting previous secrets, unless something depends on them.
     Retire,
-    /// The same, whatever depends on them.
+    /// Stops accepting previous secrets, even if something depends on them.
     RetireAnyway,
 }
 
-/// Whether one is used and accepted.
+/// The lifecycle state of a token or signing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// It is used.
+    /// In active use.
     Current,
-    /// It is only accepted.
+    /// Superseded, but still accepted.
     Accepted,
-    /// It is refused.
+    /// No longer accepted.
     Retired,
 }
 
 /// A token or a signing key, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbered {
-    /// The first has 0.
+    /// The version number, starting at 0.
     pub number: usize,
-    /// Its state.
+    /// The lifecycle state.
     pub state: State,
-    /// From when it was used; absent: from the cluster's beginning.
+    /// When this version came into use. `None` if it has been used since the cluster was created.
     pub since_ms: Option<u64>,
-    /// What stops working when it is retired, such as "key key-19b of ann". The current one lists nothing.
+    /// Everything that stops working when this version is retired, such as "key key-19b of ann".
+    /// Empty for the current version.
     pub needed_by: Vec<String>,
 }
 
-/// The answer to every step.
+/// The response to every renewal action.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Answer {
-    /// Oldest first.
+    /// All versions, oldest first.
     pub all: Vec<Numbered>,
-    /// The token that the request has made.
+    /// The new token, if the request created one.
     pub token: Option<Secret>,
-    /// The first token is also the first signing key, and only one of the two is retired.
+    /// Whether only one of the first token and the first signing key, which are the same secret, is
+    /// retired.
     pub is_half_retired: bool,
 }

@@ -49,66 +49,66 @@ pub enum WorkerMessage {
     /// The worker is leaving or may have to leave soon: it gets no new tasks. Sent before any other
     /// message that follows from this, and again in each later session, until the worker restarts.
     Leaving {
-        /// Milliseconds until the host is gone, counted from this message; absent: not known.
+        /// Milliseconds from this message until the host is gone. `None` if unknown.
         #[serde(default)]
         deadline_ms: Option<u64>,
         /// The reason, which follows "`w2` is leaving: ".
         #[serde(default)]
         cause: String,
-        /// What happens to the tasks and to the worker.
+        /// The effect on the worker and its tasks.
         #[serde(default)]
         scope: LeaveScope,
     },
-    /// The worker no longer leaves. Sent again in each later session.
+    /// The worker is no longer leaving. Sent again in each later session.
     Staying,
-    /// The answer to [`CoordinatorMessage::Check`]. It is sent only once: a leader that does not get
-    /// it asks again.
+    /// The response to [`CoordinatorMessage::Check`]. Sent only once: a leader that misses it asks
+    /// again.
     Checked {
         /// The number of the request.
         request: u64,
-        /// One text per failure; empty: the host is healthy.
+        /// One message per failure. Empty if the host is healthy.
         failed: Vec<String>,
     },
-    /// The answer to [`CoordinatorMessage::Offload`]. It is sent only once.
+    /// The response to [`CoordinatorMessage::Offload`]. Sent only once.
     Offloaded {
         /// The number of the request.
         request: u64,
         /// How the attempt has ended.
         outcome: Outcome,
     },
-    /// The answer to a frame with `examine`. It is sent only once.
+    /// The response to a frame with `examine`. Sent only once.
     Examined {
         /// The key in that frame.
         key: String,
         /// The worker's clock.
         time_ms: u64,
-        /// What it has found.
+        /// The facts that the worker collected.
         facts: Box<HostFacts>,
     },
-    /// The answer to [`CoordinatorMessage::Upload`]. It is sent only once.
+    /// The response to [`CoordinatorMessage::Upload`]. Sent only once.
     Uploaded {
         /// The number of the request.
         request: u64,
     },
-    /// The answer to [`RankOrder::Flight`]. It is sent only once.
+    /// The response to [`RankOrder::Flight`]. Sent only once.
     Flight {
         /// The number of the request.
         request: u64,
         /// The task.
         task: TaskId,
-        /// The log; absent: there is none.
+        /// The flight log, if there is one.
         log: Option<Box<FlightLog>>,
         /// Why there is no log, if that is known.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         why: String,
     },
-    /// The answer to [`CoordinatorMessage::Stacks`]. It is sent only once.
+    /// The response to [`CoordinatorMessage::Stacks`]. Sent only once.
     Stacks {
         /// The number of the request.
         request: u64,
         /// The task.
         task: TaskId,
-        /// The stacks; absent: there are none.
+        /// The stacks, if there are any.
         dump: Option<Box<StackDump>>,
         /// Why there are no stacks, if that is known.
         #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -116,17 +116,17 @@ pub enum WorkerMessage {
     },
 }
 
-/// What happens to a worker that leaves, and to its tasks.
+/// The effect of leaving on a worker and its tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LeaveScope {
     /// The worker starts no more tasks. Its tasks write a checkpoint and end, then the worker ends.
     #[default]
     Ends,
-    /// The same, but the worker stays connected. It takes tasks again after
-    /// [`WorkerMessage::Staying`].
+    /// The tasks write a checkpoint and end, but the worker stays connected. It takes tasks again
+    /// after [`WorkerMessage::Staying`].
     Drains,
-    /// The host may be taken back soon: the worker gets no new tasks, and its tasks continue.
+    /// The host may be reclaimed soon: the worker gets no new tasks, and its tasks continue.
     Avoided,
 }
 
@@ -139,46 +139,50 @@ pub struct WorkerHello {
     pub token: Secret,
     /// The worker's name, unique in the cluster.
     pub name: Name,
-    /// The name of its host.
+    /// The name of the worker's host.
     pub host: String,
-    /// Number of tasks that it can run at the same time.
+    /// Number of tasks that the worker can run at the same time.
     pub slots: u32,
-    /// Its processors, memory and GPUs.
+    /// The host's CPUs, memory and GPUs.
     #[serde(default)]
     pub resources: HostResources,
-    /// Market and prices of its host.
+    /// The host's market and prices.
     #[serde(default)]
     pub price: HostPrice,
-    /// Why its host must be checked before it gets tasks: the last check failed or did not finish.
-    /// Absent: no check is needed.
+    /// Why the host must be checked before it gets tasks: the last check failed or did not finish.
+    /// `None` if no check is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unhealthy: Option<String>,
     /// A new random number at each start: if it has changed, the earlier tasks are gone.
     pub incarnation: u64,
-    /// The version of its binary.
+    /// The version of the worker's binary.
     pub version: String,
-    /// Whether it knows [`CoordinatorMessage::Offload`]. Workers of earlier releases do not.
+    /// Whether the worker supports [`CoordinatorMessage::Offload`]. Earlier releases do not.
     #[serde(default)]
     pub takes_offloads: bool,
-    /// Whether it needs [`CoordinatorMessage::Upload`]. Workers of earlier releases upload all points at once.
+    /// Whether the worker buffers metric points until [`CoordinatorMessage::Upload`]. Earlier
+    /// releases upload all points immediately.
     #[serde(default)]
     pub holds_points: bool,
-    /// Whether it takes the secrets of its tasks from the leader. Workers of earlier releases derive them from the token.
+    /// Whether the worker gets task secrets from the leader. Earlier releases derive them from the
+    /// token.
     #[serde(default)]
     pub takes_secrets: bool,
-    /// Whether the programs of its commands can be ranks, and save checkpoints through it. Not in earlier releases.
+    /// Whether a command's program can act as a rank and save checkpoints through the worker.
+    /// Earlier releases do not support this.
     #[serde(default)]
     pub has_rank_sockets: bool,
-    /// It can read the commands whose [`level`](crate::spec::command::CommandSpec::level) is at most this.
+    /// The highest command [`level`](crate::spec::command::CommandSpec::level) that the worker can
+    /// read.
     #[serde(default)]
     pub level: u32,
-    /// Which projects it can serve with `--strict`.
+    /// Which projects the worker can serve with `--strict`.
     #[serde(default)]
     pub isolation: super::tenant::Isolation,
     /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saving: Vec<TaskId>,
-    /// The tasks that it runs now.
+    /// The tasks that are running now.
     pub tasks: Vec<TaskView>,
 }
 
@@ -187,27 +191,27 @@ pub struct WorkerHello {
 pub struct TaskView {
     /// The task.
     pub task: TaskId,
-    /// The address that it reported last.
+    /// The address that the task reported last.
     pub address: Option<SocketAddr>,
-    /// Whether it has the addresses of its peers.
+    /// Whether the task has the addresses of its peers.
     pub has_peers: bool,
-    /// The generation that it is in now; the address and the peers belong to it. Absent: the one in
-    /// which it was started.
+    /// The task's current generation, to which the address and peers belong. `None` means the
+    /// generation in which it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<Generation>,
-    /// Whether it has run as a rank, so that it holds a state from which training can continue.
+    /// Whether the task has run as a rank, and so holds state from which training can continue.
     #[serde(default)]
     pub holds_state: bool,
-    /// Whether its group is broken or paused, and it waits for the next generation.
+    /// Whether the task's group is broken or paused, and the task waits for the next generation.
     #[serde(default)]
     pub waits: bool,
-    /// The resources that it was given.
+    /// The resources granted to the task.
     #[serde(default)]
     pub resources: GrantedResources,
 }
 
 impl TaskView {
-    /// The generation that it is in now.
+    /// Returns the task's current generation.
     pub fn generation(&self) -> Generation {
         self.generation.unwrap_or(self.task.generation)
     }
@@ -217,7 +221,7 @@ impl TaskView {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum TaskEvent {
-    /// Its process runs.
+    /// The task's process is running.
     Started {
         /// Process id on the worker's host.
         pid: u32,
@@ -227,25 +231,26 @@ pub enum TaskEvent {
     },
     /// A report of the rank or replica.
     Report {
-        /// The generation that it was in when it reported.
+        /// The generation that the process was in when it reported.
         generation: Generation,
         /// The report.
         report: RankReport,
     },
-    /// Its process has ended.
+    /// The task's process has ended.
     Exited {
-        /// How.
+        /// How the process ended.
         cause: ExitCause,
         /// Whether the worker still uploads a checkpoint that the process has left. [`TaskEvent::Saved`] follows.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         saving: bool,
-        /// Present if it ended during its setup. Never derived from the exit code of a user's program.
+        /// Set if the process ended during setup. Never derived from the exit code of a user's
+        /// program.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         setup: Option<SetupFailure>,
     },
-    /// The upload that went on after the end of its process is over.
+    /// The upload that continued after the process ended has finished.
     Saved {
-        /// The checkpoint; absent: it is not complete in the store.
+        /// The checkpoint. `None` if it is incomplete in the store.
         fact: Option<CheckpointFact>,
     },
 }
@@ -257,7 +262,7 @@ pub struct LogLine {
     pub sequence: u64,
     /// Milliseconds since the Unix epoch, by the worker's clock.
     pub time_ms: u64,
-    /// The stream that it was written to.
+    /// The stream that the line was written to.
     pub stream: LogStream,
     /// The line without its line end; at most [`LOG_LINE_BYTES_MAX`] bytes.
     pub text: String,
@@ -282,7 +287,7 @@ pub enum LogStream {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "message", rename_all = "kebab-case")]
 pub enum CoordinatorMessage {
-    /// The answer to the worker's hello.
+    /// The response to the worker's hello.
     Welcome {
         /// The leader.
         node: NodeId,
@@ -293,18 +298,20 @@ pub enum CoordinatorMessage {
     Start {
         /// The task.
         task: TaskId,
-        /// What the task does.
+        /// The work that the task does.
         assignment: Box<Assignment>,
-        /// The resources that it may use.
+        /// The resources that the task may use.
         #[serde(default)]
         resources: GrantedResources,
-        /// Its project, if roles are on.
+        /// The task's project, if roles are enabled.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tenant: Option<Box<Tenant>>,
-        /// Absent: the leader is of an earlier release, and the worker derives them from the token.
+        /// The task's secrets. `None` if the leader runs an earlier release, in which case the
+        /// worker derives them from the token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secrets: Option<Box<TaskSecrets>>,
-        /// Other workers could run it, so this one may answer with [`SetupFailure::Declined`].
+        /// Whether other workers could run the task, so that this one may respond with
+        /// [`SetupFailure::Declined`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         may_decline: bool,
     },
@@ -318,49 +325,51 @@ pub enum CoordinatorMessage {
     /// Ask every task to write a checkpoint and end, and start no more tasks until
     /// [`CoordinatorMessage::Undrain`]. A worker that is already draining takes the new deadline.
     Drain {
-        /// Time that the tasks have before they are killed; absent: `worker.stop_timeout`.
+        /// How long the tasks have before they are killed. Defaults to `worker.stop_timeout`.
         #[serde(default)]
         deadline: Option<Span>,
-        /// Why.
+        /// Why the worker is drained.
         reason: String,
     },
-    /// Take tasks again. The worker answers with [`WorkerMessage::Staying`].
+    /// Take tasks again. The worker responds with [`WorkerMessage::Staying`].
     Undrain,
     /// Send the stacks of a task's threads.
     Stacks {
-        /// The number of the request, which the answer repeats.
+        /// The request number, echoed in the response.
         request: u64,
         /// The task.
         task: TaskId,
         /// Whether to save the stacks in the object store, because the process will be killed.
         keep: bool,
     },
-    /// Check the host and answer with [`WorkerMessage::Checked`].
+    /// Check the host and respond with [`WorkerMessage::Checked`].
     Check {
-        /// The number of the request, which the answer repeats.
+        /// The request number, echoed in the response.
         request: u64,
-        /// Why.
+        /// Why the host is checked.
         reason: String,
     },
     /// Run a heavy task of the leader. It needs no slot, and ends with the session at the latest.
     Offload {
-        /// The number of the request, which the answer repeats.
+        /// The request number, echoed in the response.
         request: u64,
-        /// The task; absent: cancel that of this request.
+        /// The task. `None` cancels the task with this request number.
         task: Option<Box<Offload>>,
     },
-    /// Upload the points that idle replicas have on the worker's disk, because somebody is about to read them.
+    /// Upload the metric points that idle replicas have on the worker's disk, because a client is
+    /// about to read them.
     Upload {
-        /// The number of the request, which the answer repeats.
+        /// The request number, echoed in the response.
         request: u64,
-        /// The id of their workload.
+        /// The id of the replicas' workload.
         workload: Name,
     },
-    /// Kill the process group of a task. Its exit event is the answer. Unknown tasks are ignored.
+    /// Kill a task's process group. The exit event serves as the response. Unknown tasks are
+    /// ignored.
     Kill {
         /// The task.
         task: TaskId,
-        /// Why.
+        /// Why the task is killed.
         reason: String,
     },
 }
@@ -378,23 +387,28 @@ mod tests {
             generation: Generation(2),
             rank: Rank(1),
         };
+
         let cause = ExitCause::Signal { signal: 9, message: String::new() };
         assert_eq!(cause.to_string(), "killed by signal 9 (SIGKILL)");
         let limit = ByteSize(512 << 20);
         let text = ExitCause::OutOfMemory { limit }.to_string();
         assert_eq!(text, "out of memory: it used more than 512 MiB");
+
         let message = WorkerMessage::Task {
             task,
             event: TaskEvent::Exited { cause, saving: false, setup: None },
         };
         let json = serde_json::to_string(&message).expect("serialises");
         assert_eq!(serde_json::from_str::<WorkerMessage>(&json).expect("parses"), message);
+
         let stopped = RankReport::Stopped { step: Step(7), why: StopCause::MaxTime };
         let json = serde_json::to_string(&stopped).expect("serialises");
         assert_eq!(json, r#"{"report":"stopped","step":7,"why":"max-time"}"#);
+
         let older = r#"{"report":"stopped","step":7}"#;
         let older = serde_json::from_str::<RankReport>(older).expect("parses");
         assert_eq!(older, RankReport::Stopped { step: Step(7), why: StopCause::Order });
+
         let older = serde_json::from_str::<WorkerMessage>(r#"{"message":"leaving"}"#);
         let (deadline_ms, cause, scope) = (None, String::new(), LeaveScope::Ends);
         assert_eq!(older.expect("parses"), WorkerMessage::Leaving { deadline_ms, cause, scope });

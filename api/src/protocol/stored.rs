@@ -19,9 +19,9 @@ pub const ADOPTED_FROM_TAG: &str = "adopted-from";
 pub struct StoredRun {
     /// The format of this document.
     pub format: u32,
-    /// The mark of the cluster that owns the run.
+    /// The marker of the cluster that owns the run.
     pub cluster: String,
-    /// The store to which the addresses in this document belong.
+    /// The store to which the URIs in this document belong.
     pub store_uri: String,
     /// The id under which its files are stored.
     pub id: Name,
@@ -33,7 +33,7 @@ pub struct StoredRun {
     pub user: String,
     /// The run's tags.
     pub tags: BTreeMap<String, String>,
-    /// How it ended. `Running` stands for every phase before the end.
+    /// How the run ended. `Running` stands for every phase before the end.
     pub state: Phase,
     /// Milliseconds since the Unix epoch.
     pub submitted_ms: u64,
@@ -63,7 +63,7 @@ impl StoredRun {
     /// The format that this release writes and reads.
     pub const FORMAT: u32 = 1;
 
-    /// The step of the last committed checkpoint.
+    /// Returns the step of the last committed checkpoint.
     pub fn step(&self) -> Option<Step> {
         self.checkpoints.last().map(|checkpoint| checkpoint.step)
     }
@@ -104,11 +104,11 @@ pub struct AdoptRequest {
     pub name: Name,
     /// The id of the stored run.
     pub id: Name,
-    /// The specification with which it continues, with its secrets.
+    /// The spec with which the run continues, including its secrets.
     pub spec: Spec,
 }
 
-/// How far an adoption has come.
+/// The progress of an adoption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "stage", rename_all = "kebab-case")]
 pub enum AdoptProgress {

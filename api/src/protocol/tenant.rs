@@ -1,4 +1,5 @@
-//! The project for which a task runs, while roles are on.
+//! Project isolation when roles are enabled: the project that a task runs for, and what it may
+//! access.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,60 +9,63 @@ use serde::{Deserialize, Serialize};
 use crate::Address;
 use crate::spec::buckets::{Service, object_path};
 
-/// Each worker has its name in this label, which lists leave out. A project's users need it to reach their home there.
+/// The label that holds each worker's name, which listings omit. A project's users need it to reach
+/// their home folder on that worker.
 pub const WORKER_LABEL: &str = "cohort/worker";
 
-/// What the leader tells a worker about the project of a task.
+/// A task's project, as the leader describes it to a worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tenant {
-    /// Its name.
+    /// The project's name.
     pub project: String,
-    /// The folders of the hosts that it may read.
+    /// The host folders that the project may read.
     pub folders: Vec<PathBuf>,
-    /// The names of its buckets.
+    /// The names of the project's buckets.
     pub buckets: Vec<String>,
     /// The folders of all other projects.
     pub other_folders: Vec<PathBuf>,
-    /// Their buckets.
+    /// The buckets of all other projects.
     pub other_buckets: Vec<String>,
-    /// The addresses of backups and former stores, without a slash at the end.
+    /// The URIs of backups and previous stores, without a trailing slash.
     pub closed: Vec<String>,
     /// Whether the default project has only the buckets that it has claimed.
     pub is_strict: bool,
-    /// When an earlier project of this name was removed; 0: there was none.
+    /// When an earlier project with this name was removed, or 0 if there was none.
     pub removed_ms: u64,
-    /// Which keys of the store the task may use, signed by the leader. Empty: the store issues no short-lived keys.
+    /// The store keys that the task may use, signed by the leader. Empty if the store issues no
+    /// short-lived keys.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub grant: String,
-    /// The leader's HTTP port, such as `https://host1:7080`. Empty: it has none.
+    /// The URL of the leader's HTTP port, such as `https://host1:7080`. Empty if it has none.
     pub url: String,
 }
 
-/// Which projects a worker can serve with `--strict`. One of an earlier release says nothing, and serves none.
+/// Which projects a worker can serve with `--strict`. Workers of earlier releases do not report
+/// this, and serve none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Isolation {
-    /// Whether it can keep the tasks of projects apart.
+    /// Whether the worker can isolate the tasks of different projects.
     pub can_confine: bool,
-    /// Why not, such as "it is not root".
+    /// Why the worker cannot isolate tasks, such as "it is not root".
     pub obstacle: String,
-    /// The only project that it wants to serve.
+    /// The only project that the worker is configured to serve.
     pub project: Option<String>,
 }
 
 impl Isolation {
-    /// Whether it may get the tasks of any project.
+    /// Returns whether the worker may get the tasks of any project.
     pub fn serves_all(&self) -> bool {
         self.can_confine && self.project.is_none()
     }
 
-    /// Whether it may get those of this one.
+    /// Returns whether the worker may get the tasks of this project.
     pub fn serves(&self, project: &str) -> bool {
         self.project.as_ref().map_or(self.can_confine, |own| own == project)
     }
 
-    /// Why it does not serve all. It follows the worker's name.
+    /// Explains why the worker does not serve all projects, as a phrase that follows its name.
     pub fn limit(&self) -> String {
         match (&self.project, self.obstacle.as_str()) {
             (Some(project), _) => format!("serves only project `{project}`"),
@@ -74,22 +78,23 @@ impl Isolation {
     }
 }
 
-/// The addresses that a task may use: `s3://…/` and `file:///…/`. The longest one that fits decides.
+/// The URI prefixes that a task may use: `s3://…/` and `file:///…/`. The longest matching prefix
+/// decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reach {
-    /// The name of its project.
+    /// The name of the task's project.
     pub project: String,
-    /// What is below them is the project's.
+    /// Prefixes that the project may access.
     pub allowed: Vec<String>,
-    /// What is below them is not.
+    /// Prefixes that the project may not access.
     pub denied: Vec<String>,
-    /// Whether the leader's tasks refuse the links that lead elsewhere.
+    /// Whether the leader's tasks refuse symlinks that lead outside the scope.
     pub is_strict: bool,
 }
 
 impl Reach {
-    /// Whether an address is the project's. A path must contain no links.
+    /// Returns whether the project may access a URI. A path must contain no symlinks.
     pub fn contains(&self, address: &str) -> bool {
         let fits = |address: &str| {
             let longest = |all: &[String]| {
@@ -100,6 +105,7 @@ impl Reach {
             };
             longest(&self.allowed) > longest(&self.denied)
         };
+
         // Some servers read `a//b` as `a/b`.
         let is_clear = |service: Service| {
             let (scheme, path) = (service.scheme(), object_path(address).unwrap_or_default());
@@ -109,19 +115,22 @@ impl Reach {
             (is_plain_bucket(bucket) || self.allowed.iter().any(is_named))
                 && fits(&format!("{scheme}{}/", parts.join("/")))
         };
+
         address.split('/').all(|part| !matches!(part, "." | ".."))
             && fits(&format!("{address}/"))
             && Service::of(address).is_none_or(is_clear)
     }
 }
 
-/// Whether no server takes this name for that of another bucket, as it might `%61`, `a#` or `A` for `a`.
+/// Returns whether no server could mistake this name for another bucket's, as it might read `%61`,
+/// `a#` or `A` as `a`.
 pub fn is_plain_bucket(name: &str) -> bool {
     let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }
 
-/// The URL of an HTTP port that listens on `listen`. `reached`: the gRPC address of its coordinator.
+/// Returns the URL of a coordinator's HTTP port, given its listen address and the coordinator's
+/// gRPC address.
 pub fn http_url(listen: SocketAddr, reached: &Address) -> String {
     let reached = reached.to_string();
     let host = reached.rsplit_once(':').map_or(reached.as_str(), |(host, _)| host);

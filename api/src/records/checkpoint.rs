@@ -1,4 +1,4 @@
-//! Where a checkpoint is.
+//! The location and summary of a checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::ids::{Generation, Step};
 pub struct CheckpointFact {
     /// Number of completed steps.
     pub step: Step,
-    /// The generation that wrote it.
+    /// The generation that wrote the checkpoint.
     pub generation: Generation,
     /// The key of its manifest in the store.
     pub manifest_key: String,
@@ -19,7 +19,7 @@ pub struct CheckpointFact {
     pub manifest_digest: String,
     /// Number of bytes that were written for it.
     pub bytes: u64,
-    /// Metrics at its step, by which the best checkpoints are kept.
+    /// The metrics at this step, used to choose the best checkpoints to keep.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, f64>,
 }

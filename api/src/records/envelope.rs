@@ -1,4 +1,5 @@
-//! What the records of all kinds have in common. The kinds are in `coordinator/core/src/kinds`.
+//! The *envelope*: the fields that records of all kinds share. The kinds are in
+//! `coordinator/core/src/kinds`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,17 +13,18 @@ use crate::is_default;
 /// The project of records that name none, such as those of earlier releases.
 pub const DEFAULT_PROJECT: &str = "default";
 
-/// The name of a project as an envelope has it.
+/// Returns a project name as it is stored in records, where the default project is the empty
+/// string.
 pub fn stored_project(name: &str) -> String {
     if name == DEFAULT_PROJECT { String::new() } else { name.to_owned() }
 }
 
-/// The reverse.
+/// Reverses [`stored_project`].
 pub fn project_name(stored: &str) -> &str {
     if stored.is_empty() { DEFAULT_PROJECT } else { stored }
 }
 
-/// The path of a project's `folder` among the files for which users name no place.
+/// Returns the path of a project's `folder` among the files for which users specify no location.
 pub fn place(project: &str, folder: &str) -> String {
     match project_name(project) {
         DEFAULT_PROJECT => folder.to_owned(),
@@ -30,41 +32,43 @@ pub fn place(project: &str, folder: &str) -> String {
     }
 }
 
-/// A record: what a user has asked for, and what has become of it. Its kind is a part of its key.
+/// A record: a user's spec and its current status. The record's kind is part of its key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record<Spec, Status, Id = String> {
-    /// The format of `spec` and `status`. Each kind counts its own.
+    /// The format version of `spec` and `status`, numbered separately for each kind.
     #[serde(default = "first_format")]
     pub format: u32,
     /// Unique within its kind. For a workload: the name, with a number if the name was used before. Tasks,
     /// checkpoints and logs are stored under it.
     pub id: Id,
-    /// Its name. When a workload has ended, a new one can have the same name.
+    /// The record's name. Once a workload has ended, a new one can reuse its name.
     pub name: Name,
-    /// The user who created it; empty: not known.
+    /// The user who created the record. Empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
-    /// Its project; empty: [`DEFAULT_PROJECT`]. It never changes, and its children have the same.
+    /// The record's project, where empty means [`DEFAULT_PROJECT`]. It never changes, and children
+    /// inherit it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
-    /// Any key = value pairs of the user.
+    /// User-defined key-value pairs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
-    /// The record that has created it, and with which it is stopped and deleted.
+    /// The record that created this one. Stopping or deleting the parent does the same to this
+    /// record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Reference>,
     /// Milliseconds since the Unix epoch. Workloads have this time in their status.
     #[serde(default, skip_serializing_if = "is_default")]
     pub created_ms: u64,
-    /// How often a user has applied a specification.
+    /// Number of times a user has applied a spec.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: u64,
-    /// Whether a user has stopped or deleted it. Workloads have this in their status.
+    /// Whether a user has stopped or deleted the record. Workloads keep this in their status.
     #[serde(default, skip_serializing_if = "is_default")]
     pub desired: Desired,
-    /// What was asked for.
+    /// The requested configuration.
     pub spec: Spec,
-    /// What has become of it.
+    /// The observed state.
     pub status: Status,
 }
 
@@ -76,7 +80,7 @@ fn first_format() -> u32 {
 }
 
 impl<Spec, Status, Id> Record<Spec, Status, Id> {
-    /// A record in the first format of its kind, without a user, tags or a parent.
+    /// Creates a record in its kind's first format, without an owner, tags or a parent.
     pub fn of(id: Id, name: Name, spec: Spec, status: Status) -> Self {
         Self {
             format: first_format(),
@@ -94,18 +98,18 @@ impl<Spec, Status, Id> Record<Spec, Status, Id> {
         }
     }
 
-    /// The name of its project.
+    /// Returns the name of the record's project.
     pub fn project(&self) -> &str {
         project_name(&self.project)
     }
 }
 
-/// Names a record.
+/// Identifies a record by kind and id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Reference {
-    /// Its kind.
+    /// The record's kind.
     pub kind: String,
-    /// Its id.
+    /// The record's id.
     pub id: String,
 }
 
@@ -115,15 +119,15 @@ impl fmt::Display for Reference {
     }
 }
 
-/// What is to become of a record and its children.
+/// The desired state of a record and its children.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Desired {
-    /// What its specification says.
+    /// The record runs according to its spec.
     #[default]
     Running,
-    /// Its children are stopped, and it gets no new ones.
+    /// The children are stopped, and no new ones are created.
     Stopped,
-    /// Its children are stopped and deleted, and then the record itself.
+    /// The children are stopped and deleted, and then the record itself is deleted.
     Deleted,
 }

@@ -24,17 +24,17 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Whether the workload has ended.
+    /// Returns whether the workload has ended.
     pub fn is_terminal(self) -> bool {
         matches!(self, Self::Stopped | Self::Succeeded | Self::Failed)
     }
 
-    /// What to tell a user who needs the workload to have ended.
+    /// Returns advice for a user whose request needs the workload to have ended.
     pub fn how_to_end(self) -> &'static str {
         if self == Self::Stopping { "wait for its end" } else { "stop it first" }
     }
 
-    /// Whether the workload should have processes.
+    /// Returns whether the workload should have processes.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Starting | Self::Running | Self::Stopping)
     }

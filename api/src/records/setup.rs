@@ -20,7 +20,7 @@ pub struct SetupAttempts {
 /// A failed setup on one worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedSetup {
-    /// Whether the worker tried.
+    /// Whether the worker failed or declined to try.
     pub kind: SetupFailure,
     /// The error message.
     pub reason: String,
@@ -29,7 +29,7 @@ pub struct FailedSetup {
 }
 
 impl SetupAttempts {
-    /// The workers that get no new tasks of the workload.
+    /// Returns the workers that get no new tasks of the workload.
     pub fn excluded_workers(&self) -> BTreeSet<Name> {
         self.failed.keys().cloned().collect()
     }

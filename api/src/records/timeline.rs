@@ -1,4 +1,5 @@
-//! What the timeline of a workload needs besides the changes of its phase. It outlasts the workers and the checkpoints.
+//! The failures and checkpoints shown on a workload's timeline alongside its phase changes. This
+//! history outlives the workers and the checkpoints themselves.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,8 @@ use super::{Failure, JobStatus, Placement, StartedAs};
 use crate::ids::{Generation, Name, Rank, Step};
 use crate::shown::clip;
 
-/// The newest failures and checkpoints that are kept. The record is written often, so it must stay small.
+/// Only the newest failures and checkpoints are kept, because the record is written often and must
+/// stay small.
 const FAILURES_MAX: usize = 64;
 const CHECKPOINTS_MAX: usize = 128;
 const TEXT_CHARS_MAX: usize = 300;
@@ -15,15 +17,16 @@ const TEXT_CHARS_MAX: usize = 300;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Timeline {
-    /// The newest failures, without those that only followed from them.
+    /// The newest failures, excluding knock-on failures.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<Incident>,
     /// When the newest checkpoints were recorded, and their steps.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub checkpoints: Vec<(u64, Step)>,
-    /// Number of older failures and checkpoints.
+    /// Number of older failures and checkpoints that were dropped.
     pub dropped: u64,
-    /// The last generation that was meant to work, if `gang` is empty or only saves what is left.
+    /// The last working generation and its placements. Set if the status's `gang` is empty, or only
+    /// exists to save the remaining state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_gang: Option<(Generation, Vec<Placement>)>,
 }
@@ -35,18 +38,19 @@ pub struct Incident {
     pub time_ms: u64,
     /// The generation that failed.
     pub generation: Generation,
-    /// Absent: a worker was lost with several ranks.
+    /// The failed rank. `None` if a worker with several ranks was lost.
     pub rank: Option<Rank>,
     /// The worker of the rank.
     pub worker: Name,
-    /// What its process was started as, which names its log.
+    /// The generation and rank that the process started as, which identify its log.
     pub process: Option<StartedAs>,
-    /// What happened.
+    /// A description of the failure.
     pub text: String,
 }
 
 impl Incident {
-    /// `gang`: the processes of the generation that failed, if they are known.
+    /// Creates an incident from a failure. `gang` holds the failed generation's processes, if they
+    /// are known.
     pub fn new(failure: &Failure, gang: &[Placement]) -> Self {
         let Failure { generation, rank, time_ms, .. } = *failure;
         let place = gang.iter().find(|place| Some(place.rank) == rank);
@@ -56,7 +60,7 @@ impl Incident {
         Self { time_ms, generation, rank, worker: failure.worker.clone(), process, text }
     }
 
-    /// Whether both are about the same process or worker in the same generation.
+    /// Returns whether `failure` concerns the same process or worker in the same generation.
     pub fn is(&self, failure: &Failure) -> bool {
         (self.generation, self.rank, &self.worker)
             == (failure.generation, failure.rank, &failure.worker)
@@ -64,7 +68,7 @@ impl Incident {
 }
 
 impl Timeline {
-    /// Whether nothing was recorded.
+    /// Returns whether nothing was recorded.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -76,7 +80,7 @@ impl Timeline {
 }
 
 impl JobStatus {
-    /// Adds a failure to the timeline. `gang` must still be that of its generation.
+    /// Adds a failure to the timeline. `gang` must still hold the failed generation's processes.
     pub fn add_failure(&mut self, failure: &Failure) {
         let Timeline { failures, dropped, .. } = &mut self.timeline;
         if !failures.iter().any(|known| known.is(failure)) {
@@ -84,7 +88,7 @@ impl JobStatus {
         }
     }
 
-    /// Keeps the gang of the status `before` if this one no longer has it.
+    /// Saves the gang of the `previous` status in the timeline, if this status no longer has it.
     pub fn keep_gang(&mut self, before: &Self) {
         let kept = &mut self.timeline.last_gang;
         if !self.gang.is_empty() && !self.stop_asked {
@@ -95,7 +99,7 @@ impl JobStatus {
     }
 }
 
-/// Returns how many old items had to go.
+/// Appends an item, drops the oldest ones beyond `max_len`, and returns how many were dropped.
 fn push<T>(items: &mut Vec<T>, item: T, most: usize) -> u64 {
     items.push(item);
     items.drain(..items.len().saturating_sub(most)).count() as u64

@@ -1,8 +1,10 @@
-//! The addresses in a specification: all that it names outside of its own record.
+//! Collects the *addresses* in a spec: the URIs, paths and other things that it refers to outside
+//! its own record.
 //!
-//! A field says what it holds with `#[serde(serialize_with = "api::spec::address::written")]` or another function of this module.
-//! That wraps its value in a type of serde, which leaves the JSON as it is. [`of`] collects the values of these types, however
-//! deep they are. `coordinator/core/tests/decisions/addresses.rs` finds a field that lacks its type.
+//! A field declares what it holds with `#[serde(serialize_with = "api::spec::address::written")]`
+//! or another function from this module. That tags the value with a serde newtype, which leaves the
+//! JSON unchanged. [`collect_addresses`] finds the tagged values at any depth.
+//! `coordinator/core/tests/decisions/addresses.rs` catches fields that lack a tag.
 
 use serde::ser::{self, Serialize, Serializer};
 use serde_json::Error;
@@ -10,7 +12,7 @@ use serde_json::Error;
 use crate::protocol::command::Apply;
 use crate::provenance::Origin;
 
-/// Something that a specification names, and what the cluster does with it.
+/// Something that a spec refers to, and what the cluster does with it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Address {
     /// Objects or files that are read.
@@ -19,7 +21,7 @@ pub enum Address {
     Written(String),
     /// A path that is appended to another address.
     Subfolder(String),
-    /// The folder of this host in which the buckets are.
+    /// The folder on this host that contains the buckets.
     Buckets(String),
     /// The key of a model's folder in the store.
     Model(String),
@@ -38,7 +40,8 @@ pub enum Address {
     Topic(String),
     /// A record that is created later. Only its kind knows its addresses.
     Record(Apply),
-    /// A text without a type that may be an address, such as a hyperparameter or a part of a request of SageMaker's API.
+    /// An untagged string that may be a URI, such as a hyperparameter or part of a SageMaker API
+    /// request.
     Text(String),
 }
 
@@ -49,7 +52,7 @@ macro_rules! types {
         #[doc = $text]
         ///
         /// # Errors
-        /// Those of the serializer.
+        /// Returns the serializer's errors.
         pub fn $function<T: Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
             to.serialize_newtype_struct($name, value)
         }
@@ -57,20 +60,21 @@ macro_rules! types {
 }
 
 types! {
-    read READ "The texts in this field are [`Address::Read`]."
-    written WRITTEN "The texts in this field are [`Address::Written`]."
-    subfolder SUBFOLDER "The texts in this field are [`Address::Subfolder`]."
-    model MODEL "This field is an [`Address::Model`]."
-    feature_group FEATURE_GROUP "The texts in this field are [`Address::FeatureGroup`]."
-    topic TOPIC "The texts in this field are [`Address::Topic`]."
-    record RECORD "This field is an [`Address::Record`]."
-    origin ORIGIN "This field is an [`Origin`], which may have an [`Address::Packages`]."
-    for_program FOR_PROGRAM "Only a user's program reads this field, with its own rights."
+    read READ "Tags the strings in a field as objects or files that are read."
+    written WRITTEN "Tags the strings in a field as objects or files that are written."
+    subfolder SUBFOLDER "Tags the strings in a field as paths that are appended to another URI."
+    model MODEL "Tags a field as the store key of a model's folder."
+    feature_group FEATURE_GROUP "Tags the strings in a field as feature groups."
+    topic TOPIC "Tags the strings in a field as topics of asynchronous endpoints."
+    record RECORD "Tags a field as a record that is created later."
+    origin ORIGIN "Tags a field as a run's origin, which may refer to an earlier run's package list."
+    for_program FOR_PROGRAM "Tags a field that only a user's program reads, with its own permissions."
 }
 
 const BUCKETS: &str = "address::buckets";
 const SOURCE: &str = "address::source";
-/// The types of fields of `api/job`, which cannot depend on this crate.
+/// The struct name, field name and tag of the address fields in `api/job`, which cannot depend on
+/// this crate. Update this list when you rename one of those structs.
 const OF_JOB: [(&str, &str, &str); 5] = [
     ("Channel", "uri", READ),
     ("Output", "uri", WRITTEN),
@@ -79,10 +83,10 @@ const OF_JOB: [(&str, &str, &str); 5] = [
     ("SourceId", "digest", SOURCE),
 ];
 
-/// All addresses in a value, in the order of its fields.
+/// Returns all addresses in a value, in field order.
 ///
 /// # Errors
-/// If it cannot be written as JSON either.
+/// Fails only if the value cannot be serialized as JSON either.
 pub fn of(value: &impl Serialize) -> Result<Vec<Address>, Error> {
     let mut collector = Collector::default();
     value.serialize(&mut collector)?;
@@ -92,7 +96,7 @@ pub fn of(value: &impl Serialize) -> Result<Vec<Address>, Error> {
 #[derive(Default)]
 struct Collector {
     found: Vec<Address>,
-    /// The type of the field that it is in; empty: that has none.
+    /// The tag of the field being serialized. Empty if the field has none.
     within: &'static str,
 }
 
@@ -122,7 +126,7 @@ impl Collector {
     }
 }
 
-/// The methods for values that have no text.
+/// Defines no-op methods for values that contain no strings.
 macro_rules! skip {
     ($($method:ident($($argument:ty),*))*) => {$(
         fn $method(self, $(_: $argument),*) -> Result<(), Error> {
@@ -131,7 +135,7 @@ macro_rules! skip {
     )*};
 }
 
-/// Those that begin a value with parts.
+/// Defines the methods that begin a compound value.
 macro_rules! enter {
     ($($method:ident($($argument:ty),*))*) => {$(
         fn $method(self, $(_: $argument),*) -> Result<Self, Error> {
@@ -176,10 +180,11 @@ impl<'a> Serializer for &'a mut Collector {
             SOURCE => Address::Source,
             FEATURE_GROUP => Address::FeatureGroup,
             TOPIC => Address::Topic,
-            // In quotes, the colon of a scheme can be escaped.
+            // Within quotes, the colon of a URI scheme may be escaped.
             _ if text.contains([':', '"']) => Address::Text,
             _ => return Ok(()),
         };
+
         self.found.push(address(text.to_owned()));
         Ok(())
     }
@@ -211,7 +216,7 @@ impl<'a> Serializer for &'a mut Collector {
     }
 }
 
-/// The traits for the parts of a value.
+/// Implements the traits that serialize the elements of a compound value.
 macro_rules! parts {
     ($($name:ident $method:ident($($key:ty)?))*) => {$(
         impl ser::$name for &mut Collector {
@@ -250,7 +255,7 @@ impl ser::SerializeMap for &mut Collector {
     skip!(end());
 }
 
-/// The fields of the struct with this name.
+/// Collects the addresses in the fields of one struct.
 struct Fields<'a> {
     collector: &'a mut Collector,
     name: &'static str,

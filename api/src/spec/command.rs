@@ -26,25 +26,25 @@ use crate::units::Span;
 /// Kind of the records of commands; the key is the workload's id.
 pub const KIND_COMMAND: &str = "command";
 
-/// Secrets whose name begins with this are addresses with credentials, for the installation of packages. The rest of the
-/// name is the address without them.
+/// The name prefix of secrets that hold a URL with credentials, for installing packages. The rest
+/// of the name is the URL without its credentials.
 pub const GIT_SECRET: &str = "git ";
 
 /// The seconds within which the program of a replica must be ready. Without this variable, only the leader's limit applies.
 pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
 
-/// If it is set, every start of the program is an ordinary one. `--cold` sets it.
+/// Forces an ordinary cold start of the program every time. Set by `--cold`.
 pub const COLD_VARIABLE: &str = "COHORT_COLD";
-/// If it is set, Hugging Face's Trainer and Lightning save and resume by themselves. `--recover` sets it.
+/// Makes Hugging Face's Trainer and Lightning save and resume automatically. Set by `--recover`.
 pub const RECOVER_VARIABLE: &str = "COHORT_RECOVER";
 /// The path of the socket through which a program talks to its worker.
 pub const RANK_SOCKET_VARIABLE: &str = "COHORT_RANK_SOCKET";
-/// The address at which a program that is a rank listens for the others, without a port.
+/// The address, without a port, at which a program acting as a rank listens for its peers.
 pub const RANK_HOST_VARIABLE: &str = "COHORT_RANK_HOST";
-/// What a program that is a rank reports in place of a numeric fingerprint.
+/// The value that a program acting as a rank reports in place of a numeric fingerprint.
 pub const PROGRAM_FINGERPRINT: &str = "program";
 
-/// The name under which Python finds `python/cohort`. Another project has the name `cohort`.
+/// The import name of `python/cohort`. The name `cohort` belongs to another project.
 pub const OWN_PACKAGE: &str = "_cohort";
 
 /// The module that computes the network of a built-in model with ONNX Runtime. The replica does the rest.
@@ -58,14 +58,14 @@ pub const FUNCTION_MODULE: &str = "function.run";
 
 /// The variables that name the active Python environment of a shell.
 pub const ACTIVE_ENVIRONMENT: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
-/// The variables with the folders in which programs, libraries and modules are searched.
+/// The variables that hold the search paths for programs, libraries and modules.
 pub const SEARCH_PATHS: [&str; 3] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH"];
 
 /// A program that runs in one or more processes at the same time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommandSpec {
-    /// Its name.
+    /// The command's name.
     pub name: Name,
     /// The name of its experiment, which is created if necessary. The leader moves it to the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,86 +76,90 @@ pub struct CommandSpec {
     pub argv: Vec<String>,
     /// Number of processes.
     pub ranks: Ranks,
-    /// How often all processes start again after one of them has failed. Processes that were killed from outside and
-    /// lost hosts do not count.
+    /// How many times all processes restart after one of them fails. Processes killed from outside
+    /// and lost hosts do not count.
     #[serde(default)]
     pub retries: u32,
-    /// What happens when one of its processes fails, if they are ranks; absent: [`CommandSpec::USUAL_RECOVERY`].
+    /// How to recover from a failed process, if the processes are ranks. Defaults to
+    /// [`CommandSpec::DEFAULT_RECOVERY`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
-    /// Which of the checkpoints that it saves through its worker are kept; absent: as for a job.
+    /// The retention policy for checkpoints saved through the worker. The default is the same as
+    /// for a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Box<CheckpointPolicy>>,
-    /// It is stopped when it reaches one of them.
+    /// The command is stopped when it reaches one of these time limits.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<Limit, Span>,
-    /// The folder in which it was submitted. Without `source` it runs there.
+    /// The folder from which the command was submitted. Without `source`, it runs there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "super::address::subfolder")]
     pub folder: Option<PathBuf>,
-    /// How it is kept from the other runs in that folder; absent: they all write to it directly.
+    /// How the command is isolated from other runs in that folder. With `None`, they all write to
+    /// it directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apart: Option<Apart>,
-    /// The copy of the folder in which it runs.
+    /// The stored copy of the folder in which the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceId>,
-    /// The checkpoints that it finds at its first start.
+    /// The checkpoints that are present at the first start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoints: Option<SourceId>,
-    /// The addresses of its data, as in the channels of a job.
+    /// The URI of each data channel, as for a job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(serialize_with = "super::address::read")]
     pub channels: BTreeMap<String, String>,
-    /// The channels whose addresses select objects by another rule than those of a job.
+    /// The object selection of each channel that has a non-default one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub selections: BTreeMap<String, Selection>,
-    /// What is published of the folders that it saves.
+    /// The saved folders to publish.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outputs: Vec<Output>,
     /// The channels that are named pipes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pipes: BTreeSet<String>,
-    /// The channels of which each process gets a share of the files.
+    /// The channels whose files are sharded across the processes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub sharded: BTreeSet<String>,
-    /// Whether it finds the environment of a SageMaker training job.
+    /// Whether the command runs in the environment of a SageMaker training job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sagemaker: bool,
-    /// Where it finds its data and leaves its results there, if it is a processing job.
+    /// The input and output paths in that environment, for a processing job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processing: Option<ProcessingPaths>,
-    /// What `hyperparameters.json` contains there; absent: what the command line says.
+    /// The contents of SageMaker's `hyperparameters.json`. By default, they are taken from the
+    /// command line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hyperparameters: Option<BTreeMap<String, String>>,
-    /// The Python environment in which it runs; absent: that of the host.
+    /// The Python environment to run in. Defaults to the host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub python: Option<PythonSpec>,
-    /// The image among whose files it runs; absent: the files of the host.
+    /// The container image to run in. With `None`, the command uses the host's file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSpec>,
-    /// Regular expressions that find metrics in the output of process 0, by the names of the metrics. The first group
-    /// is the value.
+    /// Regular expressions that find metrics in the output of process 0, keyed by metric name. The
+    /// first capture group is the value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, String>,
-    /// The rules that watch it.
+    /// The rules that monitor the command.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rules: Rules,
-    /// The values that a search needs at once.
+    /// The metric values that a hyperparameter search needs immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<Marks>,
     /// The resources of each process.
     #[serde(default)]
     pub resources: TaskResources,
-    /// Its priority, and the hosts on which it may run.
+    /// The command's priority, and the hosts on which it may run.
     #[serde(default, skip_serializing_if = "Queueing::is_plain")]
     pub queue: Queueing,
-    /// The machine that each process would like.
+    /// The preferred instance type of each process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
-    /// The variables that select the Python environment and the programs in the shell from which it was submitted.
+    /// The variables from the submitting shell that select the Python environment and the programs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shell: BTreeMap<String, String>,
-    /// Any key = value pairs of the user.
+    /// User-defined key-value pairs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     /// Environment variables with encrypted values, see `store/src/encryption/secrets.rs`.
@@ -164,25 +168,27 @@ pub struct CommandSpec {
     /// Environment variables that the user has set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
-    /// Something to say in front of its output.
+    /// A note to print before the command's output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The request of SageMaker's API that created it.
+    /// The SageMaker API request that created the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<serde_json::Value>,
-    /// What its processes do if it belongs to a transform. `argv` then only describes that.
+    /// The work to do if the command belongs to a batch transform. `argv` is then only descriptive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transform: Option<Box<BatchWork>>,
-    /// The model in whose folder it runs, as a replica would. What it saves as a model is registered by its parent.
+    /// The model in whose folder the command runs, as a replica would. The command's parent
+    /// registers any model that it saves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<Box<GivenModel>>,
-    /// Whether it is an app: its program answers the requests of browsers, see [`crate::protocol::app`].
+    /// Whether the command is an app, whose program serves browser requests. See
+    /// [`crate::protocol::app`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub app: bool,
-    /// Whether its processes reach only each other through the network.
+    /// Whether the processes can reach only each other over the network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub network_isolation: bool,
-    /// What its client knows about its source.
+    /// The provenance recorded by the submitting client.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
     #[serde(serialize_with = "super::address::origin")]
     pub origin: Origin,
@@ -192,7 +198,8 @@ impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
     pub const LEVEL: u32 = 2;
 
-    /// Which workers can read it. One of a lower level would end its session, so it gets no such task.
+    /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
+    /// level would end its session, so it gets no such task.
     pub fn level(&self) -> u32 {
         let is_kept = self.image.as_ref().is_some_and(|it| it.digest.is_some());
         let is_new = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
@@ -201,7 +208,8 @@ impl CommandSpec {
         self.transform.as_deref().map_or(0, of_work).max(own)
     }
 
-    /// A program may do anything between two steps. So a hang is only reported, unless the user sets a time.
+    /// The default recovery policy. A program may do anything between two steps, so a hang is only
+    /// reported unless the user sets a time limit.
     pub const USUAL_RECOVERY: Recovery = Recovery {
         max_failures: 5,
         wait_for_replacement: Span::millis(0),
@@ -212,7 +220,7 @@ impl CommandSpec {
         join_behind_above: crate::retired::Retired,
     };
 
-    /// One process that runs a program on its host, and needs nothing more.
+    /// Creates a single-process command that runs directly on its host, with default settings.
     pub fn new(name: Name, argv: Vec<String>) -> Self {
         Self {
             name,
@@ -257,8 +265,8 @@ impl CommandSpec {
         }
     }
 
-    /// One process that runs a module of `python/cohort`, such as `optimize`. The worker brings the package, and installs
-    /// the module's requirements.
+    /// Creates a single-process command that runs a module of `python/cohort`, such as `optimize`.
+    /// The worker provides the package, and installs the module's requirements.
     pub fn of_module(
         name: Name,
         module: &str,
@@ -268,7 +276,8 @@ impl CommandSpec {
         Self::new(name, start.into_iter().chain(arguments.into_iter().map(Into::into)).collect())
     }
 
-    /// The same command as the result of `CreateTrainingJob` or `CreateProcessingJob`.
+    /// Stores a `CreateTrainingJob` or `CreateProcessingJob` request, and takes the tags, limits,
+    /// outputs and network isolation from it.
     #[must_use]
     pub fn with_request(self, given: serde_json::Value) -> Self {
         Self {
@@ -283,36 +292,39 @@ impl CommandSpec {
         }
     }
 
-    /// The module of `python/cohort` that it runs, if any.
+    /// Returns the module of `python/cohort` that the command runs, if any.
     pub fn module(&self) -> Option<&str> {
         let [_, option, module, ..] = &self.argv[..] else { return None };
         module.strip_prefix(OWN_PACKAGE)?.strip_prefix('.').filter(|_| option == "-m")
     }
 
-    /// The Jupyter notebook that it runs, if any. In an image, the words belong to the entrypoint.
+    /// Returns the Jupyter notebook that the command runs, if any. With an image, `argv` goes to
+    /// the entrypoint instead.
     pub fn notebook(&self) -> Option<&str> {
         let is_plain = self.image.is_none() && self.request.is_none();
         self.argv.first().map(String::as_str).filter(|it| is_plain && it.ends_with(".ipynb"))
     }
 
-    /// What workers look for in its points.
+    /// Returns the conditions that workers watch for in the command's metric points.
     pub fn watch(&self) -> Watch {
         Watch { rules: self.rules.clone(), marks: self.marks.clone() }
     }
 
-    /// The number of GPUs that each process needs, or would like.
+    /// Returns the number of GPUs that each process needs or prefers.
     pub fn gpus_wanted(&self) -> u32 {
         self.instance.as_ref().map_or(0, |instance| instance.size.gpus).max(self.resources.gpus)
     }
 }
 
-/// What a run sees of the others that work in the same folder. Its own changes reach the folder when it ends.
+/// How a run is isolated from others that share its working folder. Its own changes reach the
+/// folder when it ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Apart {
-    /// It finds the files of those that ended before it started, as the run of a schedule or a trigger does.
+    /// The run sees the files of runs that ended before it started. Used for schedules and
+    /// triggers.
     Run,
-    /// It does not find what other trials of its search have created.
+    /// The run does not see files created by other trials of its search.
     Trial,
 }
 
@@ -320,19 +332,19 @@ pub enum Apart {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GivenModel {
-    /// Its version, if it is in the registry.
+    /// The model version, if the model is in the registry.
     pub id: Option<String>,
-    /// Its files.
+    /// The model's files.
     pub fact: ModelFact,
 }
 
-/// The folders of a processing job of SageMaker, below `/opt/ml`.
+/// The folders of a SageMaker processing job, below `/opt/ml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProcessingPaths {
-    /// Where each channel is.
+    /// The path of each input channel.
     pub inputs: BTreeMap<String, PathBuf>,
-    /// What becomes a folder of its saved output, by the names of these folders.
+    /// The paths to save as output, keyed by the name of the saved folder.
     pub outputs: BTreeMap<String, PathBuf>,
 }
 
@@ -342,7 +354,7 @@ pub struct ProcessingPaths {
 pub struct PythonSpec {
     /// A requirements.txt, pyproject.toml or uv.lock, relative to the folder in which the command runs.
     pub requirements: PathBuf,
-    /// Installs them anew on each host.
+    /// Whether to reinstall the packages on each host.
     #[serde(default)]
     pub is_fresh: bool,
 }
@@ -351,15 +363,16 @@ pub struct PythonSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ImageSpec {
-    /// Its name, as for podman and docker, or its path in the folder of the command, which begins with `./`.
+    /// The image name as for podman and docker, or a path starting with `./` in the command's
+    /// folder.
     pub name: String,
-    /// Each host asks the registry for a newer one.
+    /// Whether each host checks the registry for a newer image.
     #[serde(default)]
     pub is_fresh: bool,
     /// Whether the program can write only to its own folders and `/tmp`.
     #[serde(default)]
     pub is_read_only: bool,
-    /// If its project keeps it: the digest of its manifest. The leader sets it.
+    /// The manifest digest, if the project stores the image. Set by the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
 }
@@ -377,17 +390,17 @@ pub struct CommandAssignment {
     pub local_rank: u32,
     /// Number of processes on the same worker.
     pub local_world_size: u32,
-    /// Number of its worker among those of the command, from 0.
+    /// The index of this process's worker among the command's workers.
     #[serde(default)]
     pub group_rank: u32,
     /// Number of these workers.
     #[serde(default)]
     pub group_world_size: u32,
-    /// Number of GPUs that it was granted.
+    /// Number of GPUs granted to the process.
     #[serde(default)]
     pub gpus: u32,
-    /// The GPUs that it sees if each process has one: those of all processes on the worker, by local rank, as
-    /// with torchrun. Empty: it sees only its own.
+    /// The visible GPUs if each process has one: those of all processes on the worker, by local
+    /// rank, as with torchrun. If empty, the process sees only its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub local_gpus: Vec<u32>,
     /// An address for each process, by rank, at which it may listen for the others.
@@ -396,54 +409,60 @@ pub struct CommandAssignment {
     /// The user who has submitted the command.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// What the worker looks for in its points. It is not in `spec`, which earlier releases would refuse.
+    /// The conditions that the worker watches for in the metric points. Kept out of `spec`, where
+    /// earlier releases would refuse them.
     #[serde(default, skip_serializing_if = "Watch::is_empty")]
     pub watch: Watch,
-    /// That of the command, for the same reason.
+    /// The command's folder isolation, kept out of `spec` for the same reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apart: Option<Apart>,
-    /// The id of the record that has started it, such as a search or the run of a pipeline.
+    /// The id of the record that started the command, such as a search or a pipeline run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// If it is a step, the address below which its pipeline keeps the outputs of all runs.
+    /// For a pipeline step, the URI under which the pipeline keeps the outputs of all its runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outputs: Option<String>,
-    /// Number of processes in its generation; 0: as many as `peers`.
+    /// Number of processes in the generation. 0 means as many as `peers`.
     #[serde(default)]
     pub world_size: u32,
     /// The newest committed checkpoint that the program has saved through a worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointFact>,
-    /// The secret of its generation. Absent: the leader is of an earlier release, which knows neither programs that are
-    /// ranks nor their checkpoints.
+    /// The generation's secret. `None` if the leader runs an earlier release, which supports
+    /// neither programs as ranks nor their checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
-    /// Whether it is a spare, as in a job. `rank` is then above those of the gang.
+    /// Whether the process is a spare, as in a job. `rank` is then higher than any active rank.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub spare: bool,
-    /// Whether it starts beside processes that run already, as a spare or as a new rank. Their folders are in use.
+    /// Whether the process joins ones that are already running, as a spare or a new rank. Their
+    /// folders are in use.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_joining: bool,
 }
 
-/// The hyperparameters of a command line: of `--epochs 3 --lr=0.1`, 3 and 0.1.
+/// Returns the options on a command line as hyperparameters, such as `epochs` and `lr` for
+/// `--epochs 3 --lr=0.1`.
 pub fn hyperparameters(argv: &[String]) -> BTreeMap<String, String> {
     options(argv).into_iter().map(|(name, (value, _))| (name, value)).collect()
 }
 
-/// The same, and which words each of them consists of. Of an option that is repeated, the last one counts.
+/// Returns each option's value, and the range of `argv` that it occupies. If an option is repeated,
+/// the last one wins.
 pub fn options(argv: &[String]) -> BTreeMap<String, (String, Range<usize>)> {
     let mut found = BTreeMap::new();
     for (at, argument) in argv.iter().enumerate() {
         let Some(option) = argument.strip_prefix("--").filter(|option| !option.is_empty()) else {
             continue;
         };
+
         let next = argv.get(at + 1).filter(|next| !next.starts_with("--"));
         let (name, value) =
             option.split_once('=').unwrap_or((option, next.map_or("true", String::as_str)));
         let words = if option.contains('=') || next.is_none() { 1 } else { 2 };
         found.insert(name.to_owned(), (value.to_owned(), at..at + words));
     }
+
     found
 }
 

@@ -2,13 +2,17 @@
 //!
 //! Sources: the OCI distribution specification ("Pulling manifests") and image specification (`manifest.md`, `image-index.md`).
 
+mod error;
+
 use std::fmt;
 
 use serde::Deserialize;
 
-/// The account number in the names of AWS's resources.
+pub use self::error::ImageReferenceError;
+
+/// The account id that the cluster uses in AWS resource names.
 pub const ACCOUNT: &str = "000000000000";
-/// The media types of manifests and indexes, of the OCI and of Docker.
+/// The OCI and Docker media types of manifests and indexes.
 pub const MANIFEST_TYPES: [&str; 4] = [
     "application/vnd.oci.image.manifest.v1+json",
     "application/vnd.oci.image.index.v1+json",
@@ -22,22 +26,22 @@ pub const BLOB_BYTES_MAX: u64 = 50 << 30;
 const REPOSITORY_BYTES_MAX: usize = 200;
 const TAG_BYTES_MAX: usize = 128;
 
-/// `[HOST/]REPOSITORY[:TAG][@DIGEST]`.
+/// An image name of the form `[HOST/]REPOSITORY[:TAG][@DIGEST]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
     /// The registry, perhaps with a port.
     pub host: Option<String>,
-    /// Such as `team/trainer`.
+    /// The repository, such as `team/trainer`.
     pub repository: String,
-    /// Absent: `latest`, unless there is a digest.
+    /// The tag. `None` means `latest`, unless there is a digest.
     pub tag: Option<String>,
     /// `sha256:` and the hash of a manifest.
     pub digest: Option<String>,
 }
 
 impl Reference {
-    /// Reads a name. The error is a message for the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Parses an image name. The error is a message for the user.
+    pub fn parse(text: &str) -> Result<Self, ImageReferenceError> {
         let (rest, digest) = text.split_once('@').map_or((text, None), |(a, b)| (a, Some(b)));
         let (host, rest) = match rest.split_once('/') {
             Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => {
@@ -46,23 +50,25 @@ impl Reference {
             _ => (None, rest),
         };
         let (repository, tag) = rest.split_once(':').map_or((rest, None), |(a, b)| (a, Some(b)));
+
         let is_of_host = |it: char| it.is_ascii_alphanumeric() || ".-_:[]".contains(it);
         if let Some(host) = host.filter(|host| !host.chars().all(is_of_host)) {
-            return Err(format!("found the registry `{host:.80}`, expected HOST or HOST:PORT"));
+            return Err(ImageReferenceError::Registry { host: host.to_owned() });
         }
         check_repository(repository)?;
         tag.map(check_tag).transpose()?;
         digest.map(check_digest).transpose()?;
+
         let [host, tag, digest] = [host, tag, digest].map(|it| it.map(str::to_owned));
         Ok(Self { host, repository: repository.to_owned(), tag, digest })
     }
 
-    /// The digest, or else the tag.
+    /// Returns the digest, or else the tag.
     pub fn version(&self) -> &str {
         self.digest.as_deref().or(self.tag.as_deref()).unwrap_or("latest")
     }
 
-    /// Whether it names no registry, or ECR with the cluster's account.
+    /// Returns whether the name has no registry, or names ECR with the cluster's account.
     pub fn is_of_cluster(&self) -> bool {
         let is_ecr = |rest: &str| rest.starts_with(".dkr.ecr.");
         self.host.as_ref().is_none_or(|host| host.strip_prefix(ACCOUNT).is_some_and(is_ecr))
@@ -79,71 +85,71 @@ impl fmt::Display for Reference {
 }
 
 /// Checks the name of a repository.
-pub fn check_repository(name: &str) -> Result<(), String> {
-    let is_letter = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit();
+pub fn check_repository(name: &str) -> Result<(), ImageReferenceError> {
+    let is_letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_part = |part: &str| {
         let is_separator =
-            |it: &str| [".", "_", "__"].contains(&it) || it.bytes().all(|it| it == b'-');
+            |gap: &str| [".", "_", "__"].contains(&gap) || gap.bytes().all(|byte| byte == b'-');
         part.starts_with(is_letter)
             && part.ends_with(is_letter)
             && part.split(is_letter).all(is_separator)
     };
-    (name.len() <= REPOSITORY_BYTES_MAX && name.split('/').all(is_part)).then_some(()).ok_or_else(|| {
-        format!(
-            "found the image name `{name:.80}`, expected at most {REPOSITORY_BYTES_MAX} characters: words of a-z and 0-9, \
-             joined by `.`, `_`, `-` or `/`"
-        )
-    })
+
+    (name.len() <= REPOSITORY_BYTES_MAX && name.split('/').all(is_part))
+        .then_some(())
+        .ok_or_else(|| ImageReferenceError::Repository { name: name.to_owned() })
 }
 
 /// Checks a tag.
-pub fn check_tag(tag: &str) -> Result<(), String> {
+pub fn check_tag(tag: &str) -> Result<(), ImageReferenceError> {
     let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
     let is_legal =
         tag.starts_with(is_word) && tag.chars().all(|it| is_word(it) || ".-".contains(it));
-    (is_legal && tag.len() <= TAG_BYTES_MAX).then_some(()).ok_or_else(|| {
-        format!("found the tag `{tag:.80}`, expected 1 to {TAG_BYTES_MAX} letters, digits, `_`, `.` and `-`")
-    })
+    (is_legal && tag.len() <= TAG_BYTES_MAX)
+        .then_some(())
+        .ok_or_else(|| ImageReferenceError::Tag { tag: tag.to_owned() })
 }
 
 /// Checks a digest, and returns its hexadecimal digits.
-pub fn check_digest(digest: &str) -> Result<&str, String> {
-    let is_hash =
-        |it: &&str| it.len() == 64 && it.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
-    digest.strip_prefix("sha256:").filter(is_hash).ok_or_else(|| {
-        format!("found the digest `{digest:.80}`, expected `sha256:` and 64 hexadecimal digits")
-    })
+pub fn check_digest(digest: &str) -> Result<&str, ImageReferenceError> {
+    let is_hash = |hash: &&str| {
+        hash.len() == 64 && hash.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    digest
+        .strip_prefix("sha256:")
+        .filter(is_hash)
+        .ok_or_else(|| ImageReferenceError::Digest { digest: digest.to_owned() })
 }
 
 /// A manifest, or an index of manifests.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
-    /// One of [`MANIFEST_TYPES`], if it says so.
+    /// One of [`MANIFEST_TYPES`], if the document declares it.
     pub media_type: Option<String>,
-    /// Of an index: manifests for different platforms.
+    /// In an index, the manifests for different platforms.
     pub manifests: Option<Vec<Descriptor>>,
-    /// Of a manifest: the description of the image.
+    /// In a manifest, the image configuration.
     pub config: Option<Descriptor>,
-    /// The lowest first.
+    /// The layers, lowest first.
     pub layers: Option<Vec<Descriptor>>,
 }
 
 /// Names a blob or a manifest.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Descriptor {
-    /// Not checked yet.
+    /// The content digest, not yet validated.
     pub digest: String,
-    /// In bytes.
+    /// The size in bytes.
     #[serde(default)]
     pub size: u64,
-    /// For which hosts a manifest is.
+    /// The platform that a manifest is for.
     pub platform: Option<Platform>,
-    /// Where a layer is that registries do not keep.
+    /// The download URLs of a layer that registries do not store.
     pub urls: Option<Vec<String>>,
 }
 
-/// A kind of hosts.
+/// The CPU architecture and operating system that an image is for.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Platform {
@@ -154,12 +160,12 @@ pub struct Platform {
 }
 
 impl Manifest {
-    /// The manifests of an index.
+    /// Returns the manifests in an index.
     pub fn children(&self) -> impl Iterator<Item = &Descriptor> {
         self.manifests.iter().flatten()
     }
 
-    /// The description and the layers of an image.
+    /// Returns an image's configuration and layers.
     pub fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
         self.config.iter().chain(self.layers.iter().flatten())
     }
@@ -184,6 +190,7 @@ mod tests {
             assert_eq!((&*read.repository, read.is_of_cluster()), (repository, is_of_cluster));
             assert_eq!(read.to_string(), text);
         }
+
         for text in ["", "A", "a/../b", "a//b", "a-", "a._b", "a:", "a:-1", "a@sha256:00", "a?.b/c"]
         {
             Reference::parse(text).expect_err(text);

@@ -9,15 +9,15 @@ use crate::ids::Step;
 use crate::samples::SampleTally;
 use crate::spec::command::CommandSpec;
 
-/// Most containers of a model, as in SageMaker.
+/// Maximum number of containers in a model, as in SageMaker.
 pub const CONTAINERS_MAX: usize = 15;
 /// The header with which a request chooses a container.
 pub const TARGET_CONTAINER: &str = "x-amzn-sagemaker-target-container-hostname";
 
-/// The finished model.
+/// A finished model: where its files are, and how it is served.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ModelFact {
-    /// Key of its folder in the store, with `model.safetensors` and `model.json`.
+    /// The store key of the folder with `model.safetensors` and `model.json`.
     #[serde(serialize_with = "super::address::model")]
     pub key: String,
     /// SHA-256 hash of `model.safetensors`, in hexadecimal digits.
@@ -31,48 +31,50 @@ pub struct ModelFact {
     /// The samples that it was trained with, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub samples: Option<SampleTally>,
-    /// The program that serves it, in the folder with its files; absent: its algorithm does. Without a command and an
-    /// image, these are the functions of its `inference.py`, or the defaults for its kind of file.
+    /// The program that serves the model from its folder. `None` if the built-in algorithm serves
+    /// it. A program without a command or image uses the functions in the model's `inference.py`,
+    /// or the defaults for its file type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<Box<CommandSpec>>,
-    /// If it stands for many models, of which each request names one: their folder, as `s3://BUCKET/PREFIX` or
-    /// `file:///PATH`. Its own files are the code and the requirements that they share.
+    /// For a multi-model, where each request names a model: the folder of those models, as
+    /// `s3://BUCKET/PREFIX` or `file:///PATH`. The artifact's own files are then their shared code
+    /// and requirements.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "super::address::read")]
     pub many: Option<String>,
-    /// Its containers, if it has several.
+    /// The model's containers, if it has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chain: Option<Box<Chain>>,
-    /// The variables that a model of a built-in algorithm gets. A program has its own.
+    /// The environment variables for a built-in algorithm's model. A program has its own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
 }
 
 impl ModelFact {
-    /// The variables with which it is served.
+    /// Returns the environment variables with which the model is served.
     pub fn environment_mut(&mut self) -> &mut BTreeMap<String, String> {
         self.program.as_mut().map_or(&mut self.environment, |program| &mut program.environment)
     }
 
-    /// The programs of its containers, and its own.
+    /// Returns the containers' programs, followed by the model's own.
     pub fn programs(&self) -> impl Iterator<Item = &CommandSpec> {
         let members = self.chain.iter().flat_map(|chain| &chain.containers);
         members.filter_map(|member| member.fact.program.as_deref()).chain(self.program.as_deref())
     }
 
-    /// The same, to change them.
+    /// Returns the same programs as [`Self::programs`], mutably.
     pub fn programs_mut(&mut self) -> impl Iterator<Item = &mut CommandSpec> {
         let members = self.chain.iter_mut().flat_map(|chain| &mut chain.containers);
         let members = members.filter_map(|member| member.fact.program.as_deref_mut());
         members.chain(self.program.as_deref_mut())
     }
 
-    /// The highest [`CommandSpec::level`] of its programs.
+    /// Returns the highest [`CommandSpec::level`] of the model's programs.
     pub fn level(&self) -> u32 {
         self.programs().map(CommandSpec::level).max().unwrap_or(0)
     }
 
-    /// The folders with many models: its own, or those of its containers.
+    /// Returns the multi-model folders of the model and its containers.
     pub fn places(&self) -> impl Iterator<Item = &str> {
         let members = self.chain.iter().flat_map(|chain| &chain.containers);
         members.map(|member| &member.fact).chain([self]).filter_map(|fact| fact.many.as_deref())
@@ -83,34 +85,35 @@ impl ModelFact {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chain {
-    /// Each request names one container. Otherwise the answer of each is the request of the next.
+    /// Whether each request names one container. Otherwise each container's response is the next
+    /// one's request.
     #[serde(default)]
     pub is_direct: bool,
-    /// In their order.
+    /// The containers, in order.
     pub containers: Vec<Member>,
 }
 
-/// One of the containers.
+/// One container in a chain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// The name by which requests and errors know it.
+    /// The name used in requests and errors.
     pub name: String,
-    /// The version that it is a copy of, if any.
+    /// The model version that the container was copied from, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Its files, which are below those of the whole model, and its program.
+    /// The container's program and files. The files are below the whole model's folder.
     pub fact: ModelFact,
 }
 
 impl Chain {
-    /// The folder of a container in the store. `key`: that of the whole model.
-    pub fn key(key: &str, index: usize) -> String {
-        format!("{key}/{}", index + 1)
+    /// Returns the store key of a container's folder.
+    pub fn key(model_key: &str, index: usize) -> String {
+        format!("{model_key}/{}", index + 1)
     }
 }
 
-/// Such as `scale, then forest`.
+/// Formats the chain like `scale, then forest`.
 impl fmt::Display for Chain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.containers.iter().map(|one| one.name.as_str()).collect();

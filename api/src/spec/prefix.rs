@@ -1,19 +1,21 @@
-//! The prefix that says to which project a source folder or an imported model belongs.
+//! The name prefix that identifies the project of a source folder or an imported model.
 //!
-//! It precedes the hash in their names, so equal files of two projects are stored twice. Earlier releases take it for a part of
-//! the hash. What they have stored has no prefix, and neither has what is stored while roles are off.
+//! The prefix precedes the hash in the name, so identical files from two projects are stored twice.
+//! Earlier releases treat it as part of the hash. Files stored by those releases, or while roles
+//! are disabled, have no prefix.
 
 const DIGITS: usize = 16;
-/// Those of the hashes that follow it.
+/// The possible lengths of the hash that follows the prefix.
 const HASH_DIGITS: [usize; 2] = [32, 64];
 
-/// That of a project. It is no secret, and only administrators choose the names, so FNV-1a is good enough.
+/// Returns a project's prefix. FNV-1a is good enough, because the prefix is not secret and only
+/// administrators choose project names.
 pub fn of_project(project: &str) -> String {
     let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     format!("{:016x}", project.bytes().fold(0xcbf2_9ce4_8422_2325, add))
 }
 
-/// The prefix and the hash in a name. The prefix is empty if it has none.
+/// Splits a name into its prefix and hash. The prefix is empty if there is none.
 pub fn split(name: &str) -> (&str, &str) {
     let has_prefix = HASH_DIGITS.iter().any(|digits| name.len() == DIGITS + digits)
         && name.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -1,4 +1,5 @@
-//! How the replicas of a variant serve, whatever their model is. A replica that was started with other settings is replaced.
+//! Serving options for the replicas of an endpoint variant, independent of the model. A replica
+//! that was started with different options is replaced.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,72 +9,75 @@ use crate::units::{ByteSize, Span};
 /// The header with which a request chooses one of many models.
 pub const TARGET_MODEL: &str = "x-amzn-sagemaker-target-model";
 
-/// The settings. With none of them, replicas answer each request at once, and keep nothing.
+/// How a variant's replicas serve. By default, they respond to each request immediately and store
+/// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Serving {
-    /// It has replicas only while it has requests.
+    /// If set, the variant has replicas only while it has requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub serverless: Option<Serverless>,
-    /// If it may have no replica: the last one stops after this time without a request.
+    /// If the variant may scale to zero, the time without requests after which its last replica
+    /// stops.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<Span>,
-    /// Its requests wait in the store, and their answers go there.
+    /// If set, requests are queued in the store, and responses are written there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub asynchronous: Option<Asynchronous>,
-    /// It keeps requests and answers for monitors.
+    /// If set, requests and responses are captured for monitors.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub capture: Option<Capture>,
-    /// Threads with which a replica computes; absent: `serve.threads`.
+    /// Compute threads per replica. Defaults to `serve.threads`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<u32>,
-    /// Most requests that are computed together; absent: `serve.batch_max`.
+    /// Maximum number of requests in a batch. Defaults to `serve.batch_max`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub batch_max: Option<u32>,
-    /// With many models: the memory in which a replica keeps them; absent: the worker decides.
+    /// The memory in which a multi-model replica caches models. By default, the worker decides.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_memory: Option<ByteSize>,
-    /// The same for their files; absent: half of what is free.
+    /// The disk space in which a multi-model replica caches model files. Defaults to half of the
+    /// free space.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_disk: Option<ByteSize>,
     /// The feature groups in which the gateway looks up each row of a request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(serialize_with = "super::address::feature_group")]
     pub features: Vec<String>,
-    /// The hosts on which its replicas may run.
+    /// The hosts on which the replicas may run.
     #[serde(skip_serializing_if = "Hosts::is_any")]
     pub hosts: Hosts,
 }
 
 impl Serving {
-    /// The idle time, by default 5 minutes.
+    /// Returns the idle timeout, which is 5 minutes by default.
     pub fn idle(&self) -> Span {
         self.idle.unwrap_or(Span::seconds(300))
     }
 
-    /// Whether nothing is set.
+    /// Returns whether nothing is set.
     pub fn is_plain(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// A variant without replicas while it is idle.
+/// The settings of a variant that scales to zero while it is idle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Serverless {
-    /// Most requests that a coordinator accepts for it at the same time.
+    /// Maximum number of concurrent requests that a coordinator accepts for the variant.
     pub max_concurrency: u32,
-    /// It gets another replica if they have more than so many requests each.
+    /// The number of requests per replica above which another replica is added.
     pub per_replica: u32,
-    /// Replicas that stay when it is idle.
+    /// Number of replicas that stay up while the variant is idle.
     pub provisioned: u32,
-    /// The memory that a replica has; absent: no limit.
+    /// Each replica's memory limit, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<ByteSize>,
 }
 
 impl Serverless {
-    /// Most replicas that requests can start.
+    /// Returns the maximum number of replicas that requests can start.
     pub fn replicas_max(&self) -> u32 {
         self.max_concurrency.div_ceil(self.per_replica.max(1))
     }
@@ -85,43 +89,44 @@ impl Default for Serverless {
     }
 }
 
-/// The requests that a gateway or a queue has for the replicas of a variant.
+/// The request load that a gateway or queue has for a variant's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Demand {
-    /// Those that wait for a replica now. For a queue: all that have no answer yet.
+    /// Requests now waiting for a replica. For a queue, all requests without a response.
     pub waiting: u64,
-    /// Those that were at replicas, on average since the last report.
+    /// The average number of requests in flight at replicas since the last report.
     pub running: f64,
 }
 
-/// A variant with a queue.
+/// The settings of a variant that serves requests from a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Asynchronous {
-    /// The folder of the outputs, as `s3://BUCKET/PREFIX`; empty: the store's place for this endpoint.
+    /// The output folder, as `s3://BUCKET/PREFIX`. If empty, the endpoint's location in the store
+    /// is used.
     #[serde(serialize_with = "super::address::written")]
     pub output: String,
-    /// The folder of the failures; absent: that of the outputs.
+    /// The folder for failures. Defaults to the output folder.
     #[serde(serialize_with = "super::address::written")]
     pub failures: Option<String>,
-    /// Most requests that a replica has at the same time.
+    /// Maximum number of concurrent requests per replica.
     pub concurrency: u32,
-    /// With so many requests and notifications that wait, the queue is full.
+    /// The number of waiting requests and notifications at which the queue is full.
     pub backlog_max: u32,
-    /// Who is told when a request has ended.
+    /// The topics to notify when a request has ended.
     pub topics: Topics,
 }
 
 impl Asynchronous {
     /// The default of `concurrency`.
     pub const CONCURRENCY: u32 = 4;
-    /// Its limit, as in SageMaker.
+    /// The limit of `concurrency`, as in SageMaker.
     pub const CONCURRENCY_MAX: u32 = 1_000;
     /// The default and the limit of `backlog_max`.
     pub const BACKLOG_MAX: u32 = 100_000;
 
-    /// The folder of the failures.
+    /// Returns the folder for failures.
     pub fn failures(&self) -> &str {
         self.failures.as_ref().unwrap_or(&self.output)
     }
@@ -129,9 +134,13 @@ impl Asynchronous {
 
 impl Default for Asynchronous {
     fn default() -> Self {
-        let (output, failures, topics) = Default::default();
-        let (concurrency, backlog_max) = (Self::CONCURRENCY, Self::BACKLOG_MAX);
-        Self { output, failures, concurrency, backlog_max, topics }
+        Self {
+            output: String::new(),
+            failures: None,
+            concurrency: Self::CONCURRENCY,
+            backlog_max: Self::BACKLOG_MAX,
+            topics: Topics::default(),
+        }
     }
 }
 
@@ -139,45 +148,46 @@ impl Default for Asynchronous {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Topics {
-    /// For requests with an output.
+    /// The topic for successful requests.
     #[serde(serialize_with = "super::address::topic")]
     pub success: Option<String>,
-    /// For those that have failed.
+    /// The topic for failed requests.
     #[serde(serialize_with = "super::address::topic")]
     pub error: Option<String>,
-    /// Whether a notification has the output, if that is small.
+    /// Whether a notification includes the output, if that is small.
     pub with_output: bool,
-    /// The same for a failure.
+    /// Whether a notification includes the failure, if that is small.
     pub with_failure: bool,
 }
 
-/// Which requests are kept, and where.
+/// Which requests are captured, and where they are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Capture {
     /// The folder of all endpoints, as `s3://BUCKET/PREFIX`.
     #[serde(serialize_with = "super::address::written")]
     pub uri: String,
-    /// The folder of the variant in it, `ENDPOINT/VARIANT`. The leader fills it in.
+    /// The variant's subfolder, `ENDPOINT/VARIANT`. Filled in by the leader.
     #[serde(serialize_with = "super::address::subfolder")]
     pub folder: String,
-    /// The share of the requests.
+    /// The percentage of requests to capture.
     pub percent: u32,
-    /// Whether it keeps the bodies of requests.
+    /// Whether to capture request bodies.
     pub input: bool,
-    /// Whether it keeps the bodies of answers.
+    /// Whether to capture response bodies.
     pub output: bool,
-    /// The content types that are kept as CSV. All others but those of JSON are kept in Base64.
+    /// The content types stored as CSV. Types that are neither CSV nor JSON are stored as Base64.
     pub csv_types: Vec<String>,
     /// The content types that are kept as JSON.
     pub json_types: Vec<String>,
 }
 
 impl Capture {
-    /// Where `cluster deploy --capture` keeps them.
+    /// Where `cluster deploy --capture` stores captured data.
     pub const URI: &str = "s3://cohort/capture";
 
-    /// The folder with the years of the variant, as `s3://BUCKET/PREFIX`.
+    /// Returns the variant's capture folder, which has a subfolder per year, as
+    /// `s3://BUCKET/PREFIX`.
     pub fn destination(&self) -> String {
         format!("{}/{}", self.uri.trim_end_matches('/'), self.folder)
     }

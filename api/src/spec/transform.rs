@@ -1,4 +1,5 @@
-//! What the processes of a batch transform do: they cut files into records, ask a model, and write its answers.
+//! The work of a batch transform, whose processes split files into records, send them to a model,
+//! and write its responses.
 
 use std::num::NonZeroU32;
 
@@ -14,81 +15,86 @@ use crate::units::{ByteSize, Span};
 pub const KIND_TRANSFORM: &str = "transform";
 /// Largest request, and largest size of the requests that one instance sends at once, as for SageMaker.
 pub const PAYLOAD_BYTES_MAX: u64 = 100 << 20;
-/// Most requests that one instance sends at once.
+/// Maximum number of concurrent requests per instance.
 pub const CONCURRENCY_MAX: u32 = 256;
 
-/// Where the data are, how they are sent, and what is written. What is absent comes from the model or from the data.
+/// A transform's input, request format and output. Unset fields are inferred from the model or the
+/// data.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Batch {
     /// A file or a folder: `file:///…` or `s3://…`.
     #[serde(serialize_with = "super::address::read")]
     pub data: String,
-    /// How that address selects objects; absent: the object or folder with exactly that name.
+    /// How that URI selects objects. With `None`, it is the object or folder with exactly that
+    /// name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<Rule>,
     /// The folder that gets `NAME.out` for each file.
     #[serde(serialize_with = "super::address::written")]
     pub output: String,
-    /// Whether the data are sent as they are, as SageMaker does. Otherwise names and first bytes tell their type,
-    /// compression and encoding, and every record must get one answer.
+    /// Whether the data is sent unchanged, as SageMaker does. Otherwise its type, compression and
+    /// encoding are detected from file names and leading bytes, and every record must get one
+    /// response.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_verbatim: bool,
-    /// The type of the requests.
+    /// The content type of the requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// The type that the answers should have.
+    /// The requested content type of the responses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept: Option<String>,
     /// Whether all files are compressed with gzip.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_gzip: bool,
-    /// What a record is.
+    /// How files are split into records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split: Option<Split>,
     /// Whether CSV files begin with the names of their columns.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<Header>,
-    /// Most records in a request. With 1, a record is sent without its line end or frame.
+    /// Maximum number of records per request. With 1, a record is sent without its newline or
+    /// frame.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub records: Option<NonZeroU32>,
-    /// Largest request; 0: a file or record of any size is sent whole.
+    /// Maximum request size. With 0, a file or record of any size is sent whole.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub payload: Option<ByteSize>,
     /// Number of requests that each instance sends at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub concurrency: Option<NonZeroU32>,
-    /// How long an answer may take.
+    /// The timeout for each response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Span>,
-    /// How often a request is repeated after a time-out or an error of the server.
+    /// How many times a request is retried after a timeout or server error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
     /// The part of a record that the model gets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub input_filter: Option<JsonPath>,
-    /// Whether each answer is added to its record.
+    /// Whether each response is joined to its input record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub joins: bool,
     /// The part of the result that is written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output_filter: Option<JsonPath>,
-    /// How the answers are put together.
+    /// How the responses are assembled into the output file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub assemble: Option<Assemble>,
-    /// Whether each record of the output gets an id and the time of the start, by which labels find it.
+    /// Whether each output record gets an id and the start time, so that labels can be matched to
+    /// it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adds_ids: bool,
 }
 
 impl Batch {
-    /// Whether it must know the parts of records or answers.
+    /// Returns whether records or responses must be parsed, for a filter or a join.
     pub fn has_filters(&self) -> bool {
         self.joins || self.input_filter.is_some() || self.output_filter.is_some()
     }
 }
 
-/// What a record is.
+/// The unit into which input files are split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Split {
@@ -96,48 +102,48 @@ pub enum Split {
     None,
     /// A line, or a row of CSV.
     Line,
-    /// A record of MXNet.
+    /// An MXNet record.
     RecordIo,
-    /// A record of TensorFlow.
+    /// A TensorFlow record.
     TfRecord,
 }
 
-/// What the first row of a CSV file is.
+/// How the first row of a CSV file is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Header {
-    /// A record.
+    /// The row is an ordinary record.
     No,
-    /// Names, which the model does not get.
+    /// The row holds column names, which are not sent to the model.
     Yes,
-    /// Names, with which every request begins.
+    /// The row holds column names, which are repeated at the start of every request.
     Repeat,
 }
 
-/// How answers are put together.
+/// How responses are assembled into an output file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Assemble {
-    /// One after another, as they are.
+    /// Concatenated unchanged.
     None,
     /// As lines.
     Line,
 }
 
-/// What the processes of a command do in place of a program.
+/// The batch transform that a command's processes run in place of a program.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchWork {
     /// The model, with the variables of this transform.
     pub model: ModelFact,
-    /// The data.
+    /// The input and output settings.
     pub batch: Batch,
 }
 
-/// The part of one of these processes.
+/// One process's part of a batch transform.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Share {
-    /// The data.
+    /// The input and output settings.
     pub batch: Batch,
     /// The id of the command.
     pub command: Name,
@@ -147,20 +153,20 @@ pub struct Share {
     pub instances: u32,
 }
 
-/// How far a process has come with its share, including what former processes have saved of it.
+/// A process's progress through its shard, including work saved by previous processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Progress {
-    /// Records whose answers are saved.
+    /// Number of records whose responses are saved.
     pub records: u64,
-    /// Their bytes in the files.
+    /// The size of those records in the input files.
     pub bytes: u64,
-    /// Those of these records that it has sent itself.
+    /// How many of those records this process sent itself.
     pub sent: u64,
-    /// The files of all processes.
+    /// Number of input files across all processes.
     pub all_files: u64,
-    /// Their bytes.
+    /// The total size of those files.
     pub all_bytes: u64,
-    /// Whether it has finished.
+    /// Whether the process has finished.
     pub is_last: bool,
 }

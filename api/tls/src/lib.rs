@@ -1,7 +1,8 @@
 //! The certificates of this host, for all connections that rustls encrypts.
 //!
-//! `cluster certs` makes them. Every host has a certificate of the cluster's authority. They have one of two
-//! names, so a host can be reached by any address. New connections use the files as they are then.
+//! `cluster certs` creates them, and the cluster's CA signs every host's certificate. Each
+//! certificate carries one of two fixed DNS names, so a host can be reached at any address. New
+//! connections always use the current files.
 
 #![forbid(unsafe_code)]
 
@@ -42,11 +43,11 @@ pub enum TlsError {
     /// A file cannot be read.
     #[error("{what} `{}`: {source}", path.display())]
     File {
-        /// Its key in cluster.toml.
+        /// The file's key in cluster.toml.
         what: &'static str,
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The contents of the files are wrong or do not belong together.
@@ -58,9 +59,9 @@ fn unfit(error: impl std::fmt::Display) -> TlsError {
     TlsError::Identity(error.to_string())
 }
 
-/// The contents of the files at one time.
+/// A parsed snapshot of the certificate files.
 struct Loaded {
-    /// A user with a key has none.
+    /// This host's certificate and key. `None` for a user who authenticates with an access key.
     own: Option<Arc<CertifiedKey>>,
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
@@ -72,6 +73,7 @@ impl Loaded {
         if tls.certificate.as_os_str().is_empty() {
             return Self::parse(&ca, None);
         }
+
         let certificate = read_file("tls.certificate", &tls.certificate)?;
         Self::parse(&ca, Some((&certificate, &read_file("tls.key", &tls.key)?)))
     }
@@ -81,12 +83,14 @@ impl Loaded {
         for authority in certificates("tls.ca", ca)? {
             authorities.add(authority).map_err(unfit)?;
         }
+
         let own = own.map(|(certificate, key)| {
             let key = PrivateKeyDer::from_pem_slice(key)
                 .map_err(|error| unfit(format!("tls.key has no key: {error}")))?;
             let chain = certificates("tls.certificate", certificate)?;
             CertifiedKey::from_der(chain, key, &provider).map(Arc::new).map_err(unfit)
         });
+
         let (own, authorities, provider) =
             (own.transpose()?, Arc::new(authorities), Arc::new(provider));
         let servers =
@@ -108,13 +112,14 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Reads the three files of `[tls]`, and again when they change. A client needs only `tls.ca`.
+    /// Reads the three `[tls]` files, and reloads them when they change. A client needs only
+    /// `tls.ca`.
     pub fn load(tls: &TlsSection) -> Result<Self, TlsError> {
         let loaded = Arc::new(Renewed::new(tls, Loaded::read)?);
         Ok(Self { loaded, is_mandatory: true, accepts_workers: false })
     }
 
-    /// The same from the contents of the files.
+    /// Creates fixed certificates from PEM contents.
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, TlsError> {
         let loaded = Loaded::parse(ca, Some((certificate, key)))?;
         let fixed = move |_: &TlsSection| Ok::<_, TlsError>(Arc::clone(&loaded));
@@ -122,45 +127,47 @@ impl Certificates {
         Ok(Self { loaded, is_mandatory: true, accepts_workers: false })
     }
 
-    /// For connections to other hosts of the cluster. Both sides show their certificates.
+    /// Returns a client config for mutual TLS with other hosts in the cluster.
     pub fn client(&self) -> Result<ClientConfig, TlsError> {
         Ok(ClientConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unfit)?
-            // The usual verifier, with the present authorities.
+            // This delegates to the standard verifier, with the current CAs.
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.clone()))
             .with_client_cert_resolver(Arc::new(self.clone())))
     }
 
-    /// The same for connections to ranks and replicas, which can have the certificate of a worker.
+    /// Returns a client config for connections to ranks and replicas, which may present a worker's
+    /// certificate.
     pub fn client_of_workers(&self) -> Result<ClientConfig, TlsError> {
         Self { accepts_workers: true, ..self.clone() }.client()
     }
 
-    /// This host's certificate.
+    /// Returns this host's certificate.
     pub fn certificate(&self) -> Option<CertificateDer<'static>> {
         self.loaded.get().own.as_ref()?.cert.first().cloned()
     }
 
-    /// For a listener that refuses callers without a certificate of the cluster's authority.
+    /// Returns a server config that refuses callers without a certificate from the cluster's CA.
     pub fn server(&self) -> Result<ServerConfig, TlsError> {
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unfit)?
             .with_client_cert_verifier(Arc::new(self.clone()))
             .with_cert_resolver(self.own()?);
-        // A caller that resumes a session shows no certificate, and its authority may be gone.
+        // Disable resumption: a resumed session presents no certificate, and its CA may have been
+        // removed.
         config.send_tls13_tickets = 0;
         Ok(config)
     }
 
-    /// The same, but it also accepts callers that show no certificate.
+    /// Returns a server config that verifies client certificates, but does not require one.
     pub fn server_for_all(&self) -> Result<ServerConfig, TlsError> {
         Self { is_mandatory: false, ..self.clone() }.server()
     }
 
-    /// For a listener that asks callers for no certificate.
+    /// Returns a server config that does not ask for client certificates.
     pub fn public_server(&self) -> Result<ServerConfig, TlsError> {
         Ok(ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_safe_default_protocol_versions()
@@ -174,7 +181,7 @@ impl Certificates {
         self.check_after(Duration::ZERO)
     }
 
-    /// The same for a time in the future.
+    /// Checks that this host's certificate will still be valid after `delay`.
     pub fn check_after(&self, time: Duration) -> Result<(), TlsError> {
         let then =
             UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + time);
@@ -206,7 +213,8 @@ impl ResolvesClientCert for Certificates {
     }
 }
 
-/// The methods that both verifiers have. They are those of the field `$verifier` of [`Loaded`].
+/// Defines the methods that both verifiers share, by delegating to the `$verifier` field of
+/// [`TlsSnapshot`].
 macro_rules! signatures_by {
     ($verifier:ident) => {
         signatures_by!($verifier, verify_tls12_signature);
@@ -266,7 +274,7 @@ impl ClientCertVerifier for Certificates {
     }
 }
 
-/// The name that clients ask for.
+/// Returns the server name that clients request.
 pub fn member_name() -> ServerName<'static> {
     dns_name(CERTIFICATE_NAME)
 }
@@ -275,7 +283,7 @@ fn dns_name(name: &'static str) -> ServerName<'static> {
     ServerName::try_from(name).expect("the name is a valid DNS name")
 }
 
-/// Whether a certificate is marked as a worker's. That alone gives no right.
+/// Returns whether a certificate is marked as a worker's. That alone grants no permissions.
 pub fn is_of_worker(certificate: &CertificateDer<'_>) -> bool {
     let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return false };
     let has = |name| verify_server_name(&parsed, &dns_name(name)).is_ok();
@@ -295,17 +303,19 @@ pub type Reader = fn(&Path) -> io::Result<Vec<u8>>;
 
 static READER: OnceLock<Reader> = OnceLock::new();
 
-/// From now on, this process gets the files from another one, because it may not open them.
+/// Installs a custom file reader, for a process that may not open the files and gets them from
+/// another process.
 pub fn read_with(reader: Reader) {
     READER.get_or_init(|| reader);
 }
 
-/// Reads a small file; `what` is its key in cluster.toml.
+/// Reads a small file. `config_key` is its key in cluster.toml.
 pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     let failed = |source| TlsError::File { what, path: path.to_owned(), source };
     if let Some(read) = READER.get() {
         return read(path).map_err(failed);
     }
+
     if std::fs::metadata(path).map_err(failed)?.len() > PEM_BYTES_MAX {
         return Err(failed(io::Error::other("too large to be a PEM file")));
     }

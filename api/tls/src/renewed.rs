@@ -1,4 +1,5 @@
-//! Follows the files of `[tls]`, so that certificates can be renewed while processes run.
+//! Reloads the `[tls]` files when they change, so that certificates can be renewed while processes
+//! run.
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
@@ -7,12 +8,13 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::section::TlsSection;
 use crate::{READER, read_file};
 
-/// The files are read this often even if their times of change are the same, since these can be coarse.
+/// The files are reread this often even if their modification times are unchanged, since those can
+/// be coarse.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 type Make<T> = Box<dyn Fn(&TlsSection) -> Result<T, String> + Send + Sync>;
 
-/// Something that is made from the files, and made again when they have changed.
+/// A value that is built from the TLS files, and rebuilt when they change.
 pub struct Renewed<T> {
     tls: TlsSection,
     make: Make<T>,
@@ -35,23 +37,25 @@ fn contents(tls: &TlsSection) -> [Vec<u8>; 3] {
 }
 
 impl<T: Clone> Renewed<T> {
-    /// Makes it for the first time.
+    /// Builds the initial value.
     pub fn new<E: fmt::Display>(
         tls: &TlsSection,
         make: impl Fn(&TlsSection) -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
-        // They are read first, so that a change in between is noticed.
+        // Read the files before building, so that a change in between is noticed.
         let (modified, files) = (modified(tls), contents(tls));
         let state = Mutex::new(State { value: make(tls)?, files, modified, read: Instant::now() });
         let make = Box::new(move |tls: &TlsSection| make(tls).map_err(|error| error.to_string()));
         Ok(Self { tls: tls.clone(), make, state })
     }
 
-    /// Files that do not fit together, such as a new key without its certificate, change nothing.
+    /// Returns the value, rebuilt if the files have changed. Inconsistent files, such as a new key
+    /// without its certificate, leave it unchanged.
     pub fn get(&self) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        // A change counts at once. Otherwise, after a renewal, this process would refuse peers that have noticed it.
-        // If another process reads the files for this one, their times are unknown.
+        // A change must take effect at once, or after a renewal this process would refuse peers
+        // that have already picked it up. If another process reads the files for this one, their
+        // modification times are unknown.
         if let Some(modified) = self.tls.is_enabled().then(|| modified(&self.tls))
             && (modified != state.modified
                 || READER.get().is_some()
@@ -66,13 +70,14 @@ impl<T: Clone> Renewed<T> {
             }
             (state.files, state.modified, state.read) = (files, modified, Instant::now());
         }
+
         state.value.clone()
     }
 }
 
 impl<T> fmt::Debug for Renewed<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without the key.
+        // Print only the paths, never the key.
         self.tls.fmt(f)
     }
 }

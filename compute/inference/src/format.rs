@@ -138,11 +138,11 @@ impl Format {
     ///
     /// # Errors
     /// If the format can only be read, the last block is incomplete, or a number does not fit.
-    pub fn encode(self, values: &[f32]) -> Result<Vec<u8>, String> {
+    pub fn encode(self, values: &[f32]) -> Result<Vec<u8>, EncodeError> {
         let (numbers, size) = self.block();
         if !values.len().is_multiple_of(numbers) {
             let count = values.len();
-            return Err(format!("{self} needs a multiple of {numbers} numbers, found {count}"));
+            return Err(EncodeError::PartialBlock { format: self, block_size: numbers, count });
         }
         let limit = match self {
             Self::F32 => f32::MAX,
@@ -150,12 +150,10 @@ impl Format {
             Self::F16 => f16::MAX.to_f32(),
             Self::Q8_0 => 127.0 * f16::MAX.to_f32(),
             Self::Q4_0 => 8.0 * f16::MAX.to_f32(),
-            _ => return Err(format!("{self} can only be read: use f32, f16, bf16, q8_0 or q4_0")),
+            _ => return Err(EncodeError::ReadOnlyFormat { format: self }),
         };
         if let Some(value) = values.iter().find(|value| value.is_nan() || value.abs() > limit) {
-            return Err(format!(
-                "the weight {value:e} does not fit {self}, which ends at {limit:e}"
-            ));
+            return Err(EncodeError::WeightOutOfRange { format: self, value: *value, limit });
         }
         let mut bytes = Vec::with_capacity(values.len() / numbers * size);
         let (each, blocks) = (values.iter(), values.as_chunks().0.iter());
@@ -238,6 +236,37 @@ fn large_block_of_six_bits(block: &[u8], values: &mut Vec<f32>) {
         let number = f32::from(low | high << 4) - 32.0;
         scale * f32::from(rest[at / 16].cast_signed()) * number
     }));
+}
+
+/// Weights cannot be encoded in a format.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum EncodeError {
+    /// The weights do not fill a whole number of blocks.
+    #[error("{format} needs a multiple of {block_size} numbers, found {count}")]
+    PartialBlock {
+        /// The target format.
+        format: Format,
+        /// The number of weights in a block.
+        block_size: usize,
+        /// The number of weights given.
+        count: usize,
+    },
+    /// The format has no encoder.
+    #[error("{format} can only be read: use f32, f16, bf16, q8_0 or q4_0")]
+    ReadOnlyFormat {
+        /// The target format.
+        format: Format,
+    },
+    /// A weight is NaN or too large for the format.
+    #[error("the weight {value:e} does not fit {format}, which ends at {limit:e}")]
+    WeightOutOfRange {
+        /// The target format.
+        format: Format,
+        /// The weight.
+        value: f32,
+        /// The largest magnitude that the format holds.
+        limit: f32,
+    },
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! output is then one sum over the inputs in a fixed order, and its bits depend neither on the other
 //! rows of a batch, nor on the threads, nor on the instruction set.
 
+mod error;
 mod floats;
 mod integers;
 mod lanes;
@@ -21,6 +22,7 @@ pub use product::multiply;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use x86::Vnni;
 
+pub use self::error::MatrixError;
 use crate::{Bytes, Format};
 
 const PANEL: usize = 16;
@@ -42,25 +44,23 @@ impl Matrix {
     ///
     /// # Errors
     /// If no matrix of this format has this shape.
-    pub fn size(format: Format, shape: [usize; 2]) -> Result<usize, String> {
+    pub fn size(format: Format, shape: [usize; 2]) -> Result<usize, MatrixError> {
         let ([outputs, inputs], (numbers, size)) = (shape, format.block());
         if !inputs.is_multiple_of(numbers) {
-            return Err(format!(
-                "{format} needs rows of a multiple of {numbers} numbers, found {inputs}"
-            ));
+            return Err(MatrixError::PartialBlock { format, block_size: numbers, inputs });
         }
         [outputs.div_ceil(PANEL), inputs / numbers]
             .into_iter()
             .try_fold(PANEL * size, usize::checked_mul)
             .filter(|&size| size > 0)
-            .ok_or_else(|| format!("a matrix cannot have the shape {shape:?}"))
+            .ok_or(MatrixError::InvalidShape { shape })
     }
 
     /// Uses stored panels without a copy. They are read fastest if they begin at a multiple of 64.
     ///
     /// # Errors
     /// If their length does not fit the shape.
-    pub fn new(format: Format, shape: [usize; 2], panels: Bytes) -> Result<Self, String> {
+    pub fn new(format: Format, shape: [usize; 2], panels: Bytes) -> Result<Self, MatrixError> {
         check_length(format, shape, Self::size(format, shape)?, &panels)?;
         Ok(Self { format, outputs: shape[0], inputs: shape[1], panels })
     }
@@ -69,7 +69,7 @@ impl Matrix {
     ///
     /// # Errors
     /// If their length does not fit the shape.
-    pub fn from_rows(format: Format, shape: [usize; 2], rows: &[u8]) -> Result<Self, String> {
+    pub fn from_rows(format: Format, shape: [usize; 2], rows: &[u8]) -> Result<Self, MatrixError> {
         let row = row_size(format, shape, rows)?;
         Self::by_panel(format, shape, |first, panel| {
             panel::pack(format, &rows[first * row..shape[0].min(first + PANEL) * row], panel);
@@ -81,7 +81,7 @@ impl Matrix {
     ///
     /// # Errors
     /// If their length does not fit the shape.
-    pub fn from_columns(shape: [usize; 2], columns: &[u8]) -> Result<Self, String> {
+    pub fn from_columns(shape: [usize; 2], columns: &[u8]) -> Result<Self, MatrixError> {
         row_size(Format::F32, shape, columns)?;
         Self::by_panel(Format::F32, shape, |first, panel| {
             let length = 4 * PANEL.min(shape[0] - first);
@@ -96,7 +96,7 @@ impl Matrix {
     ///
     /// # Errors
     /// If [`Format::encode`] cannot write them.
-    pub fn convert(&self, format: Format) -> Result<Self, String> {
+    pub fn convert(&self, format: Format) -> Result<Self, MatrixError> {
         if format == self.format {
             return Ok(self.clone());
         }
@@ -110,8 +110,8 @@ impl Matrix {
     fn by_panel(
         format: Format,
         shape: [usize; 2],
-        fill: impl Fn(usize, &mut [u8]) -> Result<(), String>,
-    ) -> Result<Self, String> {
+        fill: impl Fn(usize, &mut [u8]) -> Result<(), MatrixError>,
+    ) -> Result<Self, MatrixError> {
         let size = Self::size(format, shape)?;
         let panels = Bytes::filled(size, |panels| {
             let mut panels = panels.chunks_mut(size / shape[0].div_ceil(PANEL)).enumerate();
@@ -174,7 +174,7 @@ impl Matrix {
 }
 
 /// The bytes of a row, if `bytes` has the length of all rows.
-fn row_size(format: Format, shape: [usize; 2], bytes: &[u8]) -> Result<usize, String> {
+fn row_size(format: Format, shape: [usize; 2], bytes: &[u8]) -> Result<usize, MatrixError> {
     let row = Matrix::size(format, shape)? / shape[0].next_multiple_of(PANEL);
     check_length(format, shape, shape[0] * row, bytes).map(|()| row)
 }
@@ -184,11 +184,9 @@ fn check_length(
     shape: [usize; 2],
     size: usize,
     bytes: &[u8],
-) -> Result<(), String> {
+) -> Result<(), MatrixError> {
     match bytes.len() {
         found if found == size => Ok(()),
-        found => {
-            Err(format!("a matrix of shape {shape:?} in {format} has {size} bytes, found {found}"))
-        }
+        found => Err(MatrixError::LengthMismatch { format, shape, expected: size, found }),
     }
 }

@@ -1,6 +1,7 @@
-//! Selects the records that may leave Raft. They leave in three steps:
+//! Selects the records that may be archived from Raft to the object store. Archiving takes three
+//! steps:
 //!
-//! 1. They are written to the store as a segment. Until step 2 nobody reads it.
+//! 1. The records are written to the store as a segment, which nobody reads until step 2.
 //! 2. [`Record`](crate::records::Archiving::Record) names the segment in the head. Every coordinator loads it into its index.
 //! 3. [`Evict`](crate::records::Archiving::Evict) removes those from Raft that have not changed meanwhile.
 //!
@@ -17,14 +18,19 @@ use crate::records::{Records, Versioned};
 use crate::spending::KIND_USAGE;
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX};
 
-/// The checkpoints of a job stay in Raft if their records are larger, because resuming it writes them in one transaction.
+/// A job's checkpoint records stay in Raft if they exceed this size, because resuming the job
+/// writes them back in one transaction.
 const CHECKPOINTS_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 4;
 
-/// The records that have ended, or need not, and were last written at `version` or before, with their checkpoints, the names that
-/// nothing alive has, and tombstones. It parses all records in Raft, so it is not for the leader's loop.
+/// Returns the records that were last written at or before `version` and may be archived: ended
+/// records, records of kinds that are archived when idle, their checkpoints, unused names, and
+/// tombstones.
+///
+/// This parses every record in Raft, so do not call it from the leader's loop.
 pub fn ended(records: &Records, version: u64) -> Vec<(RecordKey, Versioned)> {
     let (mut ended, mut staying, mut names) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     let mut sizes = BTreeMap::<&str, usize>::new();
+
     for (key, found) in records.entries() {
         let is_old = found.version <= version;
         let may_leave = match kinds::named(&key.kind) {
@@ -51,17 +57,20 @@ pub fn ended(records: &Records, version: u64) -> Vec<(RecordKey, Versioned)> {
         };
         ended.extend((may_leave && is_old).then_some((key, found)));
     }
-    staying.extend(sizes.iter().filter(|it| *it.1 > CHECKPOINTS_BYTES_MAX).map(|it| *it.0));
+
+    let oversized = sizes.iter().filter(|(_, bytes)| **bytes > CHECKPOINTS_BYTES_MAX);
+    staying.extend(oversized.map(|(job, _)| *job));
     let stays = |key: &RecordKey| match key.kind.as_str() {
         KIND_CHECKPOINT => staying.contains(job_of(key)),
         KIND_NAME => key.id.split_once('/').is_some_and(|(_, name)| names.contains(name)),
         _ => false,
     };
+
     let leaving = ended.into_iter().filter(|(key, found)| found.is_tombstone() || !stays(key));
     leaving.map(|(key, found)| (key.clone(), found.clone())).collect()
 }
 
-/// The id of the job of a checkpoint.
+/// Returns the id of the job that a checkpoint belongs to.
 pub(crate) fn job_of(checkpoint: &RecordKey) -> &str {
     checkpoint.id.split('/').next().unwrap_or_default()
 }

@@ -1,8 +1,9 @@
-//! Which machines of a pool are started, drained and stopped, so that the workers follow the queue. `cluster capacity` asks the
-//! leader and the pool's hook what there is, and carries the steps out.
+//! The autoscaler: decides which machines of a pool to start, drain and stop, so that the workers
+//! match the queue. `cluster capacity` gets the current state from the leader and from the pool's
+//! *hook*, which lists, starts and stops machines, and then carries out the actions.
 //!
-//! Invariants: a pool never has more than `max` machines, and a worker with tasks is never stopped. Only times are remembered,
-//! so a new process continues where the former one ended.
+//! Invariants: a pool never has more than `max` machines, and a worker with tasks is never stopped.
+//! Only timestamps are remembered, so a new process continues where the previous one left off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,34 +14,34 @@ use api::resources::HostResources;
 
 use crate::decision::Millis;
 
-/// A hook may list a machine so much later than it was started, or still list it after it was stopped.
+/// How long a hook's listing may lag behind a machine being started or stopped.
 const LAG_MS: u64 = 120_000;
-/// The pause after a machine has failed to start. It doubles up to the second value.
+/// The initial backoff after a machine fails to start. It doubles up to `BACKOFF_MAX_MS`.
 const PAUSE_MS: u64 = 30_000;
 const PAUSE_MAX_MS: u64 = 1_800_000;
-/// Hexadecimal digits after the pool's name in that of a machine.
+/// Number of hexadecimal digits that follow the pool's name in a machine's name.
 const DIGITS: usize = 11;
 
-/// Machines that are alike.
+/// A pool of identical machines.
 #[derive(Clone, Debug)]
 pub struct Pool {
-    /// The names of its machines, and of their workers, begin with it.
+    /// The name prefix of the pool's machines and their workers.
     pub name: Name,
-    /// It keeps so many, even without work.
+    /// The number of machines kept even without work.
     pub min: usize,
-    /// The most machines.
+    /// The maximum number of machines.
     pub max: usize,
-    /// The slots of each.
+    /// The slots per machine.
     pub slots: u32,
-    /// What each has.
+    /// The resources per machine.
     pub host: HostResources,
-    /// A machine without work is given back after this time.
+    /// A machine without work is released after this time.
     pub idle_ms: u64,
-    /// A machine without a usable worker is given back after this time.
+    /// A machine without a usable worker is released after this time.
     pub start_ms: u64,
 }
 
-/// What is to be done.
+/// An action that the autoscaler has decided on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The hook starts a machine.
@@ -53,17 +54,17 @@ pub enum Step {
 
 #[derive(Clone, Debug, Default)]
 struct Machine {
-    /// When this process started it.
+    /// When this process started the machine.
     started: Option<Millis>,
     stopped: Option<Millis>,
     has_joined: bool,
-    /// Since when it has no usable worker.
+    /// Since when the machine has had no usable worker.
     absent: Option<Millis>,
-    /// Since when it has no work, and none waits for it.
+    /// Since when the machine has had no work, and none waiting for it.
     unneeded: Option<Millis>,
 }
 
-/// Decides for one pool.
+/// Makes the scaling decisions for one pool.
 #[derive(Debug)]
 pub struct Scaler {
     pool: Pool,
@@ -73,10 +74,10 @@ pub struct Scaler {
     paused_until: Millis,
 }
 
-/// What is free on a worker, or will be on a machine.
+/// The free capacity of a worker, or the expected capacity of a machine.
 #[derive(Clone, Debug)]
 struct Room<'a> {
-    /// Absent: the machine would have to be started.
+    /// `None` if the machine has yet to be started.
     name: Option<&'a Name>,
     host: &'a HostResources,
     slots: u32,
@@ -93,7 +94,8 @@ impl<'a> Room<'a> {
         Self { name, host, slots, cpus, memory, gpus: host.gpus.len() as u32, is_needed: false }
     }
 
-    /// The leader does not say what the tasks of a busy worker have, so only its free slots count.
+    /// The leader does not report the resources that a busy worker's tasks use, so only its free
+    /// slots count.
     fn of(worker: &'a WorkerView) -> Self {
         let slots = worker.slots.saturating_sub(worker.used);
         let room = Self::new(Some(&worker.name), slots, &worker.resources);
@@ -117,11 +119,12 @@ impl<'a> Room<'a> {
     }
 }
 
-/// Puts the work that lacks room into the first rooms that have some. A gang that does not fit as a whole takes none.
+/// Places the workloads that wait for capacity, using first fit. A gang that does not fit as a
+/// whole reserves nothing.
 fn pack(rooms: &mut [Room<'_>], waiting: &[Waiting]) {
     for work in waiting.iter().filter(|work| work.cause == Cause::Capacity) {
         let fit: u64 = rooms.iter().map(|room| u64::from(room.fits(work))).sum();
-        // Each replica is of use by itself.
+        // Each replica is useful on its own.
         if fit >= u64::from(work.tasks) || work.kind == KIND_REPLICAS {
             let mut left = work.tasks;
             for room in &mut *rooms {
@@ -138,24 +141,27 @@ fn is_usable(worker: &WorkerView) -> bool {
 }
 
 impl Scaler {
-    /// One that knows no machine yet.
+    /// Creates a scaler that knows no machines yet.
     pub fn new(pool: Pool) -> Self {
         Self { pool, machines: BTreeMap::new(), number: 0, failures: 0, paused_until: Millis(0) }
     }
 
-    /// Whether a machine with this name is one of the pool's.
+    /// Returns whether a machine with this name belongs to the pool.
     pub fn owns(&self, name: &str) -> bool {
-        let number = name.strip_prefix(self.pool.name.as_str()).and_then(|it| it.strip_prefix('-'));
-        number.is_some_and(|it| it.len() == DIGITS && it.bytes().all(|it| it.is_ascii_hexdigit()))
+        let suffix = name.strip_prefix(self.pool.name.as_str());
+        let number = suffix.and_then(|suffix| suffix.strip_prefix('-'));
+        number.is_some_and(|digits| digits.len() == DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
     }
 
-    /// The hook has failed to start a machine. If it exists all the same, the hook lists it.
+    /// Records that the hook failed to start a machine. If the machine exists anyway, the hook will
+    /// list it.
     pub fn start_failed(&mut self, name: &Name, now: Millis) {
         self.machines.remove(name);
         self.pause(now);
     }
 
-    /// The leader has not answered. Workers go on without one, and need time to find the next.
+    /// Records that the leader did not respond. Workers keep running without one, and need time to
+    /// find the next.
     pub fn leader_failed(&mut self) {
         self.machines.values_mut().for_each(|machine| machine.absent = None);
     }
@@ -167,7 +173,8 @@ impl Scaler {
         }
     }
 
-    /// The next steps. `listed`: the machines that the hook knows. `waiting`: the queue, in its order.
+    /// Returns the next actions. `listed` holds the machines that the hook knows, and `waiting` is
+    /// the queue in order.
     pub fn decide(
         &mut self,
         listed: &BTreeSet<Name>,
@@ -179,12 +186,14 @@ impl Scaler {
             workers.iter().map(|it| (&it.name, it)).collect();
         self.observe(listed, &workers, now);
         let (needed, new) = self.needs(&workers, waiting);
+
         let is_leaving = |name: &Name| {
             let states = [WorkerState::Draining, WorkerState::Drained, WorkerState::Leaving];
             workers.get(name).is_some_and(|worker| states.contains(&worker.state))
         };
         let stays = |(name, it): &(&Name, &Machine)| it.stopped.is_none() && !is_leaving(name);
         let (mut staying, mut has_failed) = (self.machines.iter().filter(stays).count(), false);
+
         let mut steps = Vec::new();
         for (name, machine) in &mut self.machines {
             let worker = workers.get(name);
@@ -195,6 +204,7 @@ impl Scaler {
                 |since: Option<Millis>, ms| since.is_some_and(|it| now.since(it) >= ms);
             let is_spare =
                 has_lasted(machine.unneeded, self.pool.idle_ms) && staying > self.pool.min;
+
             let why = match worker.map(|worker| worker.state) {
                 _ if is_busy => continue,
                 _ if has_lasted(machine.stopped, LAG_MS) => {
@@ -212,19 +222,23 @@ impl Scaler {
                     steps.push(Step::Drain(name.clone()));
                     continue;
                 }
-                // A worker that only reconnects may have tasks.
+                // Only a machine that never joined: a worker that is merely reconnecting may have
+                // tasks.
                 None if machine.started.is_some() && !machine.has_joined => {
                     "it is no longer needed"
                 }
                 _ => continue,
             };
+
             staying -= usize::from(machine.stopped.is_none() && !is_leaving(name));
             machine.stopped = Some(now);
             steps.push(Step::Stop(name.clone(), why));
         }
+
         if has_failed {
             self.pause(now);
         }
+
         let free = self.pool.max.saturating_sub(self.machines.len());
         let new = new.max(self.pool.min.saturating_sub(staying)).min(free);
         for _ in 0..if now < self.paused_until { 0 } else { new } {
@@ -235,6 +249,7 @@ impl Scaler {
             self.machines.insert(name.clone(), machine);
             steps.push(Step::Start(name));
         }
+
         steps
     }
 
@@ -249,30 +264,35 @@ impl Scaler {
                 self.machines.entry(name.clone()).or_default();
             }
         }
+
         let mut has_failed = false;
         self.machines.retain(|name, it| {
             let is_expected = !it.has_joined && it.stopped.is_none();
             let is_new = is_expected && it.started.is_some_and(|then| now.since(then) < LAG_MS);
             let is_connected =
-                it.stopped.is_none() && workers.get(name).is_some_and(|it| it.attached);
+                it.stopped.is_none() && workers.get(name).is_some_and(|worker| worker.attached);
             let exists = listed.contains(name) || is_new || is_connected;
             has_failed |= !exists && is_expected;
             exists
         });
+
         for (name, machine) in &mut self.machines {
             let worker = workers.get(name).filter(|it| is_usable(it) || it.used > 0);
             machine.absent = worker.is_none().then(|| machine.absent.unwrap_or(now));
             let Some(worker) = worker.filter(|_| !machine.has_joined) else { continue };
             (machine.has_joined, self.failures) = (true, 0);
-            // If the user has described them wrongly, no further machine would help.
+            // Adopt the real worker's resources: if the user described them wrongly, more machines
+            // would not help.
             (self.pool.slots, self.pool.host) = (worker.slots, worker.resources.clone());
         }
+
         if has_failed {
             self.pause(now);
         }
     }
 
-    /// The workers and machines for which work waits, and how many more it needs.
+    /// Returns the workers and machines that queued work needs, and how many more machines to
+    /// start.
     fn needs(
         &self,
         workers: &BTreeMap<&Name, &WorkerView>,
@@ -283,11 +303,13 @@ impl Scaler {
             workers.values().filter(|it| is_usable(it)).map(|it| Room::of(it)).collect();
         // The pool's workers come last, so that they are the ones that become idle.
         rooms.sort_by_key(|room| room.name.is_some_and(|name| self.machines.contains_key(name)));
+
         let starting =
             self.machines.iter().filter(|(_, it)| !it.has_joined && it.stopped.is_none());
         rooms.extend(starting.map(|(name, _)| Room::new(Some(name), *slots, host)));
         let free = max.saturating_sub(self.machines.len());
         rooms.extend(std::iter::repeat_n(Room::new(None, *slots, host), free));
+
         pack(&mut rooms, waiting);
         rooms.retain(|room| room.is_needed);
         let new = rooms.iter().filter(|room| room.name.is_none()).count();

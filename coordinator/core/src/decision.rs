@@ -1,4 +1,7 @@
-//! What goes into a decision and what comes out of it. No behaviour: see `leader.rs`.
+//! The inputs and outputs of the leader's pure decision core. The behaviour is in `leader.rs`.
+//!
+//! The *shell* is the code around the core that does all I/O: it feeds in inputs, commits
+//! transactions and runs effects.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,12 +23,12 @@ use crate::transaction::{RecordKey, Transaction};
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// This much later.
+    /// Returns the time that is `milliseconds` later.
     pub fn plus(self, milliseconds: u64) -> Self {
         Self(self.0.saturating_add(milliseconds))
     }
 
-    /// Milliseconds since `earlier`; 0 when the clock went backwards.
+    /// Returns the milliseconds since `earlier`, or 0 if the clock went backwards.
     pub fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -41,7 +44,7 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// What a leader needs to know besides the records.
+/// The leader's settings.
 #[derive(Clone, Debug)]
 pub struct LeaderOptions {
     /// Time without a message from a worker after which its tasks count as lost.
@@ -52,11 +55,12 @@ pub struct LeaderOptions {
     pub cluster_id: String,
     /// How often a worker is asked to send something.
     pub heartbeat: Span,
-    /// Time after which workloads that have ended are deleted with what they own; absent: never.
+    /// Time after which ended workloads are deleted with everything they own. `None` keeps them
+    /// forever.
     pub retention_ms: Option<u64>,
     /// False while the records of a stopped cluster are only read: no schedule fires, and no task starts.
     pub reconciles: bool,
-    /// The address of the store.
+    /// The store's URI.
     pub store_uri: String,
 }
 
@@ -66,12 +70,12 @@ pub enum Input {
     /// The leader read no messages for a while, because a commit was slow or the process was paused.
     /// Messages of that time come after this.
     WasAway {
-        /// Milliseconds.
+        /// The length of the pause.
         milliseconds: u64,
     },
-    /// A client wants something changed. Commands that only read are refused: the shell answers them.
+    /// A client requests a change. Read-only commands are refused, because the shell serves them.
     Command {
-        /// Who sends it. The shell has checked its secret.
+        /// The sender, whom the shell has authenticated.
         caller: Caller,
         /// The request.
         command: Command,
@@ -80,22 +84,22 @@ pub enum Input {
     WorkerHello {
         /// The new session.
         session: SessionId,
-        /// Who it is and what it runs.
+        /// The worker's identity and running tasks.
         hello: WorkerHello,
     },
-    /// A worker said something on its session.
+    /// A worker sent a message on its session.
     WorkerMessage {
-        /// Its session.
+        /// The worker's session.
         session: SessionId,
-        /// What it said.
+        /// The message.
         message: WorkerMessage,
     },
     /// A session ended.
     WorkerDetached {
-        /// Which one.
+        /// The ended session.
         session: SessionId,
     },
-    /// Answers [`Effect::Adopt`].
+    /// The result of [`Effect::Adopt`].
     Adopted {
         /// The job.
         job: Name,
@@ -105,7 +109,7 @@ pub enum Input {
         /// not be read.
         facts: Vec<CheckpointFact>,
     },
-    /// Answers [`Effect::Diagnose`].
+    /// The result of [`Effect::Diagnose`].
     Diagnosed {
         /// The job.
         job: Name,
@@ -113,30 +117,31 @@ pub enum Input {
         generation: Generation,
         /// The rank that the others wait for, if there is one.
         suspect: Option<Rank>,
-        /// What the flight logs say, in words.
+        /// A human-readable summary of the flight logs.
         text: String,
     },
-    /// A heavy task is ready for an attempt. The answer is [`Effect::PlaceTask`] or [`Effect::CancelTask`].
+    /// A heavy task is ready for an attempt. The leader responds with [`Effect::PlaceTask`] or
+    /// [`Effect::CancelTask`].
     TaskReady {
         /// The task.
         ticket: u64,
         /// The workers that can run it.
         workers: Eligible,
-        /// Which attempt of this leader it is.
+        /// Whether this is the first attempt under this leader, or a retry.
         attempt: Attempt,
     },
-    /// Answers [`Effect::StartTask`].
+    /// The result of [`Effect::StartTask`].
     TaskEnded {
         /// The task.
         ticket: u64,
-        /// Its result, or why it has failed for good.
+        /// The task's output, or why it failed permanently.
         result: Result<Value, String>,
     },
     /// A gateway or a queue has requests for replicas, or no longer has any.
     Demand {
-        /// Who. What different sources say is added up.
+        /// The reporter. Reports from different sources are summed.
         source: String,
-        /// By the names of the workloads.
+        /// The load, keyed by workload name.
         demands: BTreeMap<Name, Demand>,
     },
     /// Records move to the archive.
@@ -153,53 +158,53 @@ impl From<Command> for Input {
     }
 }
 
-/// Slow work that a record needs. It must be harmless to repeat it.
+/// Slow work that a record needs. It must be idempotent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Task {
-    /// Unique among the tasks of its record. Other work needs another name.
+    /// A name that is unique among the record's tasks. Different work needs a different name.
     pub name: String,
-    /// What is done, as the end of "cannot …".
+    /// The type of work, phrased to complete the sentence "cannot …".
     pub work: &'static str,
-    /// In which process it runs.
+    /// Determines the process in which the task runs.
     pub weight: Weight,
-    /// What the work needs to know.
+    /// The task's input.
     pub input: Value,
-    /// The addresses in it.
+    /// The URIs and paths that the input refers to.
     pub addresses: Vec<api::spec::address::Address>,
-    /// The project to which it is confined, while roles are on.
+    /// The project to which the task is confined, if roles are enabled.
     pub tenant: Option<Box<api::protocol::tenant::Tenant>>,
 }
 
-/// In which process a task runs.
+/// Determines the process in which a task runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weight {
-    /// In that of the leader.
+    /// Runs in the leader's process.
     Light,
-    /// In one of its own. A record has at most one such task at a time.
+    /// Runs in its own process. A record has at most one such task at a time.
     Heavy,
-    /// The same, and it sends requests to the leader's HTTP port.
+    /// Like `Heavy`, and sends requests to the leader's HTTP port.
     HeavyWithHttp,
 }
 
 /// The workers that can run a heavy task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Eligible {
-    /// All of them.
+    /// Every worker.
     All,
-    /// Those on this host.
+    /// The workers on this host.
     OnHost(String),
-    /// None of them.
+    /// No worker.
     None,
 }
 
 /// An attempt at a heavy task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attempt {
-    /// The first one of this leader.
+    /// The first attempt under this leader.
     First,
-    /// The last one has reported an error that may pass.
+    /// The previous attempt reported a temporary error.
     AfterError,
-    /// The last one was cut off, for this reason.
+    /// The previous attempt was interrupted, for this reason.
     AfterLoss(String),
 }
 
@@ -214,16 +219,17 @@ pub enum Place {
     Later,
 }
 
-/// What is to be done about one input.
+/// The leader's response to one input.
 #[derive(Clone, Debug, Default)]
 pub struct Decision {
-    /// To be committed. Its request id is empty: the shell fills in the client's, or a fresh one.
+    /// The transaction to commit. Its request id is empty: the shell fills in the client's, or a
+    /// fresh one.
     pub transaction: Option<Transaction>,
-    /// To be run in order once the transaction has been committed, or at once when there is none.
-    /// When it could not be committed, they are dropped and so is the [`crate::Leader`].
+    /// The effects to run in order after the commit, or at once if there is no transaction. If the
+    /// commit fails, they are dropped and so is the [`crate::Leader`].
     pub effects: Vec<Effect>,
-    /// For a client's input: the record to answer with after the commit, or why not. Workers are in
-    /// no record of their own: after a drain or undrain the key only names the worker.
+    /// For a client's input, the record to return after the commit, or the refusal. Workers have no
+    /// record, so after a drain or undrain the key only names the worker.
     pub reply: Option<Result<RecordKey, Refusal>>,
     /// Why this was decided, for the log.
     pub reason: Option<String>,
@@ -247,7 +253,7 @@ pub enum Refusal {
     /// The caller may not do this.
     #[error(transparent)]
     Denied(#[from] Denied),
-    /// The same request may succeed later.
+    /// A temporary failure: the same request may succeed later.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
 }
@@ -255,39 +261,39 @@ pub enum Refusal {
 /// Something for the shell to do outside the records.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Send to a worker. `Assignment::Train` carries an empty secret: the shell puts in the one it
-    /// keeps in memory for (job, generation), drawing it at first use.
+    /// Send a message to a worker. `Assignment::Train` carries an empty secret, which the shell
+    /// replaces with the one it keeps in memory for (job, generation) and generates on first use.
     Send {
         /// The worker's session.
         session: SessionId,
-        /// What to send.
+        /// The message to send.
         message: CoordinatorMessage,
     },
     /// End a session.
     CloseSession {
-        /// Which one.
+        /// The session to end.
         session: SessionId,
         /// Why, for the worker's log.
         reason: String,
     },
-    /// Tell those who follow the workload. Every recorded state is published.
+    /// Notify the clients that follow the workload. Every recorded state is published.
     Publish {
         /// The workload.
         job: Name,
-        /// What happened.
+        /// The event to publish.
         event: JobEvent,
     },
-    /// List the complete manifests this generation left in the store, and answer with
-    /// [`Input::Adopted`].
+    /// List the complete manifests that this generation left in the store, and respond with
+    /// [`LeaderInput::Adopted`].
     Adopt {
         /// The job.
         job: Name,
         /// The generation that ended.
         generation: Generation,
-        /// Only those after this step are of interest.
+        /// Only checkpoints after this step are of interest.
         after: Option<Step>,
     },
-    /// Compare the flight logs of a gang that hangs, and answer with [`Input::Diagnosed`].
+    /// Compare the flight logs of hanging ranks, and respond with [`LeaderInput::Diagnosed`].
     Diagnose {
         /// The job.
         job: Name,
@@ -308,19 +314,20 @@ pub enum Effect {
         owner: RecordKey,
         /// The workload.
         workload: Name,
-        /// The key of the only model to be deleted; absent: checkpoints, logs and all but models.
+        /// The key of the single model to delete. With `None`, checkpoints, logs and everything
+        /// else except models are deleted.
         model: Option<String>,
     },
-    /// Do slow work beside the leader, and answer with [`Input::TaskEnded`].
+    /// Do slow work in the background, and respond with [`LeaderInput::TaskEnded`].
     StartTask {
-        /// Never used twice by one leader.
+        /// The task's id, which one leader never uses twice.
         ticket: u64,
         /// The record that needs it.
         owner: RecordKey,
         /// The work.
         task: Task,
     },
-    /// Answers [`Input::TaskReady`].
+    /// The response to [`LeaderInput::TaskReady`].
     PlaceTask {
         /// The task.
         ticket: u64,
@@ -345,9 +352,9 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Denied {
-    /// For the user.
+    /// The message for the user.
     pub message: String,
-    /// Its credentials do not hold. Otherwise it lacks a role.
+    /// Whether the credentials are invalid. Otherwise the caller lacks a role.
     pub is_unknown: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A decision in the making: at most one transaction, and the effects that follow its commit.
+//! Builds up a decision: at most one transaction, and the effects that follow its commit.
 
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::JobEvent;
@@ -19,7 +19,7 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    /// Whether something is to be committed.
+    /// Returns whether there is anything to commit.
     pub(crate) fn has_writes(&self) -> bool {
         !self.transaction.writes.is_empty()
     }
@@ -28,7 +28,7 @@ impl Draft {
         &self.transaction.writes
     }
 
-    /// The size of what is to be committed.
+    /// Returns the total size of the pending writes.
     pub(crate) fn bytes(&self) -> usize {
         self.transaction.writes.iter().map(Write::bytes).sum()
     }
@@ -52,7 +52,7 @@ impl Draft {
         self.transaction.writes.iter().any(|write| write.key() == key)
     }
 
-    /// A record that this decision has written.
+    /// Returns the latest value that this decision has written for a record.
     pub(crate) fn written<T: DeserializeOwned>(&self, wanted: &RecordKey) -> Option<T> {
         self.transaction.writes.iter().rev().find_map(|write| match write {
             Write::Put { key, json } if key == wanted => serde_json::from_slice(json).ok(),
@@ -60,7 +60,7 @@ impl Draft {
         })
     }
 
-    /// Asks for a garbage collection while ranks may still write.
+    /// Requests a garbage collection while ranks may still be writing.
     pub(crate) fn collect_garbage(&mut self, job: &Name) {
         self.effect(Effect::CollectGarbage { job: job.clone(), ended: None });
     }
@@ -99,18 +99,18 @@ impl Draft {
         self.reply = Some(reply);
     }
 
-    /// Says why nothing, or little, is done. The first reason counts.
+    /// Records why little or nothing is done. The first reason wins.
     pub(crate) fn because(&mut self, reason: impl Into<String>) {
         self.reason.get_or_insert_with(|| reason.into());
     }
 
-    /// Says what a workload waits for.
+    /// Records what a workload is waiting for.
     pub(crate) fn waits(&mut self, workload: &Name, text: &str) {
         self.because(format!("`{workload}`: {text}"));
     }
 
-    /// Says why something is written. This replaces a reason why something else is not done; of several
-    /// such reasons the first counts.
+    /// Records why something is written. This overrides any reason for inaction, and the first such
+    /// reason wins.
     pub(crate) fn decided(&mut self, reason: impl Into<String>) {
         if !self.has_decided {
             self.has_decided = true;
@@ -120,7 +120,8 @@ impl Draft {
 
     pub(crate) fn finish(self) -> Decision {
         let Self { transaction, effects, reply, reason, .. } = self;
-        // A request that changed nothing is recorded too: repeated later, it might change something.
+        // A request that changed nothing is still recorded, because a later retry might otherwise
+        // change something.
         let is_empty = transaction.writes.is_empty() && transaction.subject.is_none();
         let transaction = (!is_empty).then_some(transaction);
         Decision { transaction, effects, reply, reason }

@@ -1,5 +1,6 @@
-//! Compares the flight logs of a job's ranks: which ranks wait in which call, for which ranks, which
-//! calls differ, and which ranks have no log.
+//! Diagnoses hangs by comparing the flight logs (the recent collective operations) of a job's
+//! ranks: which ranks wait in which call and for whom, which calls differ, and which ranks have no
+//! log.
 //!
 //! Collective calls are compared by group and number, messages by the two ranks, direction and number.
 //! Groups with the same name but different members are different groups. All times are relative to the
@@ -28,12 +29,14 @@ pub fn findings(generation: Generation, ranks: &[RankFlight]) -> Vec<Finding> {
             Some(log) => drop(logs.insert(*rank, log)),
         }
     }
+
     let gang = Gang { generation, all: ranks.iter().map(|flight| flight.rank).collect(), logs };
     let groups = gang.groups();
     let messages = gang.messages();
     let mismatches: Vec<Option<Finding>> = groups.iter().map(Group::mismatch).collect();
     found.extend(mismatches.iter().flatten().cloned());
     found.extend(messages.mismatches());
+
     for (group, mismatch) in groups.iter().zip(&mismatches) {
         found.extend(group.waits(mismatch.as_ref()));
         found.extend(group.outside());
@@ -43,19 +46,22 @@ pub fn findings(generation: Generation, ranks: &[RankFlight]) -> Vec<Finding> {
     found
 }
 
-/// The rank that most likely makes training hang: one without a log, one of another generation, or the
-/// one that the others wait for and that does not wait itself.
+/// Returns the rank most likely to cause the hang. In order of preference, that is a rank without a
+/// log or in another generation, one whose call differs, or one that the others wait for and that
+/// is not itself waiting.
 pub fn suspect(findings: &[Finding]) -> Option<Rank> {
     let silent = findings.iter().find_map(|finding| match finding {
         Finding::Silent { rank, .. } | Finding::OtherGeneration { rank, .. } => Some(*rank),
         _ => None,
     });
+
     let differs = findings.iter().find_map(|finding| match finding {
         Finding::Mismatch { calls, .. } => {
             calls.iter().min_by_key(|call| call.ranks.len())?.ranks.first().copied()
         }
         _ => None,
     });
+
     let (mut late, mut in_collective) = (Vec::new(), BTreeSet::new());
     for (index, finding) in findings.iter().enumerate() {
         let Finding::Waiting { call, ranks, behind, .. } = finding else { continue };
@@ -65,13 +71,14 @@ pub fn suspect(findings: &[Finding]) -> Option<Rank> {
             in_collective.extend(ranks.iter().copied());
         }
     }
+
     let last = late.into_iter().min_by_key(|(index, late)| {
         (in_collective.contains(&late.rank), late.inside.is_some(), *index, late.completed)
     });
     silent.or(differs).or(last.map(|(_, late)| late.rank))
 }
 
-/// The finding that shows best why training hangs because of `suspect`.
+/// Returns the finding that best shows why `suspect` makes training hang.
 pub fn evidence(findings: &[Finding], suspect: Option<Rank>) -> Option<&Finding> {
     let tells = |finding: &&Finding| match finding {
         Finding::Waiting { behind, .. } => {
@@ -104,11 +111,11 @@ struct Member<'a> {
     log: &'a FlightLog,
     completed: Option<u64>,
     completed_ns: Option<u64>,
-    /// The collective call of this group that it is in, or that failed.
+    /// The group's collective call that the member is in, or that failed.
     inside: Option<&'a FlightEntry>,
-    /// The number of the call that it is in, or of its next one.
+    /// The sequence number of the member's current or next call.
     next: u64,
-    /// The collective calls of the group in its log.
+    /// The group's collective calls in the member's log.
     entries: Vec<&'a FlightEntry>,
 }
 
@@ -123,6 +130,7 @@ impl<'a> Gang<'a> {
                 }
             }
         }
+
         let of = |(name, members): (&'a str, Vec<Rank>)| {
             let member = |rank: &Rank| {
                 let log: &'a FlightLog = self.logs.get(rank)?;
@@ -150,10 +158,12 @@ impl<'a> Gang<'a> {
             .iter()
             .filter(|entry| group.is_some() && self.is_of(entry, name) && !entry.is_message())
             .collect();
+
         let pending = entries.iter().filter(|entry| entry.state.is_pending());
         let failed = || entries.iter().find(|entry| entry.state == FlightState::Failed);
         let inside = pending.min_by_key(|entry| entry.sequence).or_else(failed).copied();
         let called = group.map_or(0, |group| group.called);
+
         Member {
             log,
             completed: group.and_then(|group| group.completed),
@@ -168,7 +178,7 @@ impl<'a> Gang<'a> {
         entry.group == group && entry.generation == self.generation
     }
 
-    /// The job's rank of the member `within` of the entry's group.
+    /// Returns the global rank of the member with `group_rank` in the entry's group.
     fn peer(&self, log: &FlightLog, entry: &FlightEntry, within: u32) -> Rank {
         let is_own = |group: &&FlightGroup| {
             group.name == entry.group && group.generation == entry.generation
@@ -178,7 +188,7 @@ impl<'a> Gang<'a> {
         member.copied().unwrap_or(Rank(within))
     }
 
-    /// The messages in a log.
+    /// Returns the point-to-point messages in a log.
     fn messages_of(&self, rank: Rank, log: &'a FlightLog) -> Vec<Message<'a>> {
         let message = |entry: &'a FlightEntry| {
             let (peer, sends) = match entry.call.detail? {
@@ -208,6 +218,7 @@ impl<'a> Gang<'a> {
         let Some(log) = self.logs.get(&rank) else {
             return Behind { rank, ..Behind::default() };
         };
+
         let last = log.last_completed();
         let (completed, completed_ns) = match member {
             Some(member) => (member.completed, member.completed_ns),
@@ -218,6 +229,7 @@ impl<'a> Gang<'a> {
             let time = api::diagnosis::finding::seconds(inside_for(log, entry));
             format!("`{}` {entry} for {time}", entry.group)
         });
+
         Behind {
             rank,
             has_log: true,
@@ -228,7 +240,7 @@ impl<'a> Gang<'a> {
         }
     }
 
-    /// Why ranks ended; ranks with the same reason together.
+    /// Returns why ranks ended, grouping ranks with the same reason.
     fn ends(&self) -> Vec<Finding> {
         let mut ends: Vec<(&str, Vec<Rank>)> = Vec::new();
         for (rank, log) in &self.logs {
@@ -238,13 +250,14 @@ impl<'a> Gang<'a> {
                 None => ends.push((why, vec![*rank])),
             }
         }
+
         let ended = |(why, ranks): (&str, Vec<Rank>)| Finding::Ended { ranks, why: why.to_owned() };
         ends.into_iter().map(ended).collect()
     }
 }
 
 impl Group<'_, '_> {
-    /// The first call that differs between members.
+    /// Returns the first call that differs between members.
     fn mismatch(&self) -> Option<Finding> {
         let mut calls: BTreeMap<u64, Vec<CallOf>> = BTreeMap::new();
         for (rank, member) in &self.known {
@@ -256,11 +269,13 @@ impl Group<'_, '_> {
                 }
             }
         }
+
         let (sequence, calls) = calls.into_iter().find(|(_, called)| called.len() > 1)?;
         Some(Finding::Mismatch { group: self.name.to_owned(), sequence, calls })
     }
 
-    /// Every call that members are in, the latest first, without the one of `mismatch`.
+    /// Returns a finding for every call that members are in, latest first, except the call in
+    /// `mismatch`.
     fn waits(&self, mismatch: Option<&Finding>) -> Vec<Finding> {
         let inside = self.known.values().filter_map(|member| member.inside);
         let mut calls: BTreeSet<u64> = inside.map(|entry| entry.sequence).collect();
@@ -275,6 +290,7 @@ impl Group<'_, '_> {
         let mut at: Option<&FlightEntry> = None;
         let mut nanoseconds = 0;
         let mut state = FlightState::Queued;
+
         for rank in &self.members {
             let Some(member) = self.known.get(rank) else {
                 behind.push(self.gang.behind(*rank, None));
@@ -291,6 +307,7 @@ impl Group<'_, '_> {
                 None => behind.push(self.gang.behind(*rank, Some(member))),
             }
         }
+
         let call = at?.call.clone();
         let group = self.name.to_owned();
         Some(Finding::Waiting { group, sequence, call, ranks, state, nanoseconds, behind, done })
@@ -301,6 +318,7 @@ impl Group<'_, '_> {
         if self.known.values().any(|member| member.inside.is_some()) {
             return None;
         }
+
         let mut completed: BTreeMap<Option<u64>, Vec<Rank>> = BTreeMap::new();
         for (rank, member) in &self.known {
             completed.entry(member.completed).or_default().push(*rank);
@@ -332,8 +350,8 @@ struct Messages<'a> {
 }
 
 impl Messages<'_> {
-    /// Messages that the sender and the receiver describe differently: the first of each pair and
-    /// direction.
+    /// Returns, for each pair and direction, the first message that the sender and receiver
+    /// describe differently.
     fn mismatches(&self) -> Vec<Finding> {
         let mut found = Vec::new();
         for (end, sent) in self.ends.iter().filter(|(end, _)| end.sends) {
@@ -352,7 +370,7 @@ impl Messages<'_> {
         found
     }
 
-    /// Messages that one end is waiting for, and the state of the other end.
+    /// Returns the messages that one end is waiting for, with the state of the other end.
     fn waits(&self, gang: &Gang<'_>) -> Vec<Finding> {
         let mut found = Vec::new();
         for (end, messages) in &self.ends {
@@ -365,6 +383,7 @@ impl Messages<'_> {
                 let is_done = last.is_some_and(|last| last > number)
                     || meets.is_some_and(|other| other.entry.state == FlightState::Completed);
                 let is_late = !is_done && meets.is_none();
+
                 found.push(Finding::Waiting {
                     group: entry.group.clone(),
                     sequence: number,
@@ -390,7 +409,7 @@ struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// The call, with the job's rank of the peer.
+    /// Returns the call, with the peer given as a global rank.
     fn call(&self) -> FlightCall {
         let detail = match self.sends {
             true => FlightDetail::To(self.peer.0),
@@ -404,7 +423,7 @@ impl Message<'_> {
     }
 }
 
-/// How long a rank has been in a call, or was in it.
+/// Returns how long a rank has been, or was, in a call.
 fn inside_for(log: &FlightLog, entry: &FlightEntry) -> u64 {
     entry.ended_ns.unwrap_or(log.taken_ns).saturating_sub(entry.since_ns())
 }

@@ -1,7 +1,9 @@
-//! Tokens of the Hugging Face hub among the variables of a job or a model. Programs and SageMaker's SDK pass them as plain variables.
+//! Protects Hugging Face Hub tokens in the environment of a job or model. Programs and the
+//! SageMaker SDK pass them as plain variables.
 //!
-//! While roles are on, the leader encrypts each one in its place before it decides about a request. So it goes wherever its variable
-//! goes, as from a job to its model. It becomes a secret of a task only when that starts.
+//! When roles are enabled, the leader encrypts (*seals*) each token in place before handling a
+//! request. The token then travels wherever its variable does, such as from a job to its model, and
+//! becomes a task secret only when the task starts.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +12,15 @@ use api::protocol::session::Assignment;
 use api::spec::command::CommandSpec;
 use serde_json::Value;
 
-/// The names of the variable. The first that is set counts.
+/// The variables that can hold a token. The first one that is set wins.
 pub const NAMES: [&str; 4] =
     ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_API_TOKEN", "HUGGINGFACE_HUB_TOKEN"];
-/// An encrypted value begins so.
+/// The prefix of an encrypted value.
 pub const SEALED: &str = "sealed:";
-/// The members of requests that have variables.
+/// The request fields that hold environment variables.
 const VARIABLES: [&str; 2] = ["environment", "Environment"];
 
-/// Calls `visit` with the name and the value of each of these variables in a document.
+/// Calls `visit` with the name and value of each token variable in a document.
 fn each(document: &mut Value, visit: &mut dyn FnMut(&str, &mut String)) {
     match document {
         Value::Array(all) => all.iter_mut().for_each(|one| each(one, visit)),
@@ -36,7 +38,7 @@ fn each(document: &mut Value, visit: &mut dyn FnMut(&str, &mut String)) {
     }
 }
 
-/// The same for those that are not encrypted. A placeholder of a pipeline or a search is no token.
+/// Calls `visit` for each unencrypted token. Pipeline and search placeholders are skipped.
 pub fn each_plain(document: &mut Value, mut visit: impl FnMut(&str, &mut String)) {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.+/=".contains(c);
     each(document, &mut |name, value| {
@@ -46,7 +48,7 @@ pub fn each_plain(document: &mut Value, mut visit: impl FnMut(&str, &mut String)
     });
 }
 
-/// Replaces the encrypted ones by what `open` makes of their name and their digits.
+/// Replaces each encrypted token with the result of calling `decrypt` on its name and ciphertext.
 pub fn open_all(document: &mut Value, mut open: impl FnMut(&str, &str) -> Option<String>) {
     each(document, &mut |name, value| {
         if let Some(plain) = value.strip_prefix(SEALED).and_then(|digits| open(name, digits)) {
@@ -55,13 +57,13 @@ pub fn open_all(document: &mut Value, mut open: impl FnMut(&str, &str) -> Option
     });
 }
 
-/// The names and the digits of the encrypted ones among some variables.
+/// Returns the name and ciphertext of each encrypted token among `variables`.
 fn sealed(variables: &BTreeMap<String, String>) -> Vec<(String, String)> {
     let digits = |name: &str| Some(variables.get(name)?.strip_prefix(SEALED)?.to_owned());
     NAMES.into_iter().filter_map(|name| Some((name.to_owned(), digits(name)?))).collect()
 }
 
-/// Makes them secrets of a task, which hide the variables from its programs.
+/// Adds the encrypted tokens to a task's secrets, which shadow the variables for its programs.
 pub fn add_secrets(assignment: &mut Assignment) {
     match assignment {
         Assignment::Train(_) => {}
@@ -78,7 +80,8 @@ fn add_to_model(model: &mut ModelFact) {
     model.programs_mut().for_each(|program| add(program, &shared));
 }
 
-/// `shared`: the variables of all containers of its model.
+/// Adds a program's encrypted tokens to its secrets. `shared` holds the variables common to all
+/// containers of its model.
 fn add(program: &mut CommandSpec, shared: &BTreeMap<String, String>) {
     let mut variables = program.environment.clone();
     variables.extend(shared.clone());
@@ -87,7 +90,8 @@ fn add(program: &mut CommandSpec, shared: &BTreeMap<String, String>) {
     }
 }
 
-/// Removes them from a model that runs outside the cluster, where the user's own token counts.
+/// Removes the encrypted tokens from a model that runs outside the cluster, where the user's own
+/// token applies.
 pub fn leave_out(model: &mut ModelFact) {
     for program in model.programs_mut() {
         for (name, _) in sealed(&program.environment) {

@@ -9,6 +9,9 @@
 //! leader can therefore continue from the records and the workers' hellos, and a repeated message changes
 //! nothing.
 //!
+//! The state is divided among components whose fields are private to their modules. The methods of [`Leader`], in
+//! the other files of `leader/`, make the decisions that involve several components.
+//!
 //! Invariants:
 //! - a decision has at most one transaction, about one record and its children; the caller ticks until there is none;
 //! - the transaction of a client's request contains only what it asks for, and the events of triggers;
@@ -31,11 +34,11 @@ mod excluded;
 mod explain;
 mod fallback;
 mod gang;
+mod gang_tracker;
 mod goodput;
-mod health;
 mod idle;
 mod index;
-mod leave;
+mod leadership;
 mod ledger;
 mod offload;
 mod owners;
@@ -50,9 +53,9 @@ mod replicas;
 mod reports;
 mod retain;
 mod room;
-mod roster;
 mod rules;
 mod schedule;
+mod scheduler;
 mod setup;
 mod shared_folder;
 mod shares;
@@ -64,26 +67,32 @@ mod unconfirmed;
 mod usage;
 pub(crate) mod wait;
 mod watchdog;
+mod work_queue;
+mod worker_events;
+mod worker_views;
 mod workers;
 
 pub use claims::name_to_claim;
-pub use workers::TaskPlace;
+pub use worker_views::TaskPlace;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use api::ids::{Name, NodeId};
+use api::ids::NodeId;
 use api::protocol::session::{TaskEvent, WorkerMessage};
-use api::records::{Moment, Phase};
+use api::records::Phase;
 
-use self::gang::Gang;
-use self::index::{Index, Workload};
+use self::events::Watches;
+use self::gang_tracker::GangTracker;
+use self::index::Index;
+use self::leadership::Leadership;
+use self::ledger::Ledger;
 use self::owners::Owners;
-use self::workers::Worker;
-use crate::decision::{Decision, Input, LeaderOptions, Millis, Refusal, SessionId};
+use self::retain::Retention;
+use self::scheduler::Scheduler;
+use self::work_queue::WorkQueue;
+use self::workers::WorkerRegistry;
+use crate::decision::{Decision, Input, LeaderOptions, Millis, Refusal};
 use crate::draft::Draft;
-use crate::kinds::Kind;
-use crate::kinds::team::{self, Project};
-use crate::names;
 use crate::records::{Records, Unavailable};
 use crate::transaction::RecordKey;
 
@@ -94,60 +103,18 @@ const FEW_WORKLOADS: usize = 64;
 #[derive(Debug)]
 pub struct Leader {
     options: LeaderOptions,
-    node: NodeId,
-    /// When it began to lead.
-    since: Millis,
-    /// Until when it waits for the workers, and how often its pauses have extended that since one has come back.
-    grace: (Millis, u32),
     /// The time of the present decision.
     now: Millis,
+    leadership: Leadership,
     index: Index,
-    usage: usage::Usage,
+    gangs: GangTracker,
+    work_queue: WorkQueue,
+    workers: WorkerRegistry,
+    scheduler: Scheduler,
+    retention: Retention,
     owners: Owners,
-    ledger: ledger::Ledger,
-    watches: events::Watches,
-    workers: BTreeMap<Name, Worker>,
-    /// Workers that were lost and are no longer listed: their hosts are checked when they come back.
-    lost: BTreeSet<Name>,
-    roster: roster::Roster,
-    /// Moments that are added to a job's history with the next change of its record.
-    moments: BTreeMap<Name, Vec<Moment>>,
-    sessions: BTreeMap<SessionId, Name>,
-    /// What is known of the current generation of every workload that has not ended.
-    gangs: BTreeMap<Name, Gang>,
-    /// Jobs that have ended while some of their ranks may still run.
-    uncollected: VecDeque<Workload>,
-    /// Workloads that were written since the last decision.
-    changed: BTreeSet<Name>,
-    /// Workloads that are to be looked at.
-    due: BTreeSet<Name>,
-    /// Workloads that may have places whose tasks are not on their workers yet.
-    starting: BTreeSet<Name>,
-    /// The queue was looked at, and nothing that could change the result has happened since.
-    is_settled: bool,
-    /// Workloads that have ended, by the time of their end, if records are deleted after a while.
-    ended: BTreeSet<(u64, Name)>,
-    /// When the archive is next searched for further ones.
-    next_expiry: Millis,
-    /// When further archived children may be deleted. Absent: a portion has just been.
-    next_portion: Option<Millis>,
-    /// A decision has missed archived records.
-    misled: Option<Unavailable>,
-    /// The largest number that was used in an id.
-    numbers: u64,
-    /// How many ranks elastic jobs give up because others wait for their slots.
-    gives: BTreeMap<Name, u32>,
-    queue_state: queue::QueueState,
-    /// The quotas and budgets of projects.
-    terms: BTreeMap<String, shares::Terms>,
-    /// Whether roles are on with `--strict`.
-    is_strict: bool,
-    /// A project or the roles were written since these were read.
-    has_old_terms: bool,
-    /// Workloads that lacked a task when they were last looked at.
-    lacking: BTreeSet<Name>,
-    /// Workloads whose replicas were ready under the former leader, until they are marked as unconfirmed.
-    inherited_replicas: Vec<Name>,
+    ledger: Ledger,
+    watches: Watches,
 }
 
 impl Leader {
@@ -155,50 +122,20 @@ impl Leader {
     pub fn new(options: LeaderOptions, node: NodeId, records: &Records, now: Millis) -> Self {
         let (mut index, mut owners) = (Index::new(records), Owners::new(records));
         index.take_unpublished().into_iter().for_each(|command| owners.look_at(command));
-        // Placed by an earlier leader, or not placed at all.
-        let found =
-            |workload: &Workload| (workload.id.clone(), Gang::new(workload.generation(), None));
-        let gangs = index.live().map(found).collect();
-        let ended = names::ended(records, options.retention_ms.is_some());
-        let starting = index.placed().map(|workload| workload.id.clone()).collect();
-        let serving = index.placed().filter(|workload| {
-            workload.phase() == Phase::Running && !workload.status.replicas.is_empty()
-        });
-        let inherited_replicas = serving.map(|workload| workload.id.clone()).collect();
+
         Self {
-            grace: (now.plus(options.grace_ms), 0),
+            leadership: Leadership::new(node, now),
+            gangs: GangTracker::new(&index),
+            work_queue: WorkQueue::new(&index),
+            workers: WorkerRegistry::new(&options, records, now),
+            scheduler: Scheduler::new(records, &index),
+            retention: Retention::new(options.retention_ms, records, now),
+            ledger: Ledger::new(records),
+            watches: Watches::default(),
             options,
-            node,
-            since: now,
             now,
-            usage: usage::Usage::new(index.placed()),
             index,
             owners,
-            ledger: ledger::Ledger::new(records),
-            watches: BTreeMap::new(),
-            workers: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            roster: roster::read(records),
-            moments: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            gangs,
-            uncollected: VecDeque::new(),
-            changed: BTreeSet::new(),
-            due: BTreeSet::new(),
-            starting,
-            is_settled: false,
-            ended,
-            next_expiry: now,
-            next_portion: Some(now),
-            misled: None,
-            numbers: 0,
-            gives: BTreeMap::new(),
-            queue_state: queue::QueueState::default(),
-            terms: shares::terms(records),
-            is_strict: team::is_strict(records),
-            has_old_terms: false,
-            lacking: BTreeSet::new(),
-            inherited_replicas,
         }
     }
 
@@ -210,16 +147,13 @@ impl Leader {
     pub fn decide(&mut self, records: &Records, now: Millis, input: Input) -> Decision {
         self.now = now;
         self.follow();
-        if std::mem::take(&mut self.has_old_terms) {
-            (self.terms, self.is_settled) = (shares::terms(records), false);
-            self.is_strict = team::is_strict(records);
-        }
+        self.scheduler.refresh_terms(records);
         records.take_fault();
         let is_request = matches!(input, Input::Command { .. });
         let mut decision = self.react(records, input);
         if let Some(fault) = records.take_fault() {
             if decision.transaction.take().is_some_and(|it| !it.writes.is_empty()) {
-                self.misled = Some(fault);
+                self.leadership.record_archive_fault(fault);
                 return Decision::default();
             }
             if let Some(reply) = &mut decision.reply {
@@ -228,13 +162,15 @@ impl Leader {
             }
         }
         if let Some(transaction) = &mut decision.transaction {
-            self.add_events(records, &mut transaction.writes, is_request);
+            self.watches.add_events(
+                records,
+                &mut self.owners,
+                &mut transaction.writes,
+                is_request,
+                now,
+            );
             self.owners.written(&transaction.writes);
-            self.has_old_terms = transaction
-                .writes
-                .iter()
-                .map(|it| it.key())
-                .any(|key| key.kind == Project::NAME || team::sets_strictness(&key.kind));
+            self.scheduler.records_written(&transaction.writes);
             records.bury(&mut transaction.writes);
         }
         decision
@@ -242,7 +178,7 @@ impl Leader {
 
     /// Why the last decision was dropped, if the archive failed in the middle of it. This leader must then not be used.
     pub fn misled(&self) -> Option<&Unavailable> {
-        self.misled.as_ref()
+        self.leadership.archive_fault()
     }
 
     /// Whether only the periodic ticks should look at all workloads.
@@ -269,8 +205,9 @@ impl Leader {
             Input::WorkerHello { session, hello } => {
                 // All workers say hello to a new leader at once.
                 if self.is_large() {
-                    self.due.extend(hello.tasks.iter().map(|it| it.task.workload.clone()));
-                    (self.is_settled, reach) = (false, Reach::Slots);
+                    self.work_queue.extend(hello.tasks.iter().map(|it| it.task.workload.clone()));
+                    self.scheduler.request_cycle();
+                    reach = Reach::Slots;
                 }
                 self.hello(&mut draft, records, session, hello);
             }
@@ -279,16 +216,15 @@ impl Leader {
                     reach = match event {
                         TaskEvent::Exited { .. } => {
                             // Running workloads that lack a task take the free slot before the queue does.
-                            self.due.append(&mut self.lacking);
-                            self.is_settled = false;
-                            self.starting.insert(task.workload.clone());
+                            self.work_queue.slot_freed();
+                            self.scheduler.task_exited(&task.workload);
                             Reach::Slots
                         }
                         _ => Reach::Workload,
                     };
-                    self.due.insert(task.workload.clone());
+                    self.work_queue.push(task.workload.clone());
                 }
-                let Some(worker) = self.heard(session) else {
+                let Some(worker) = self.workers.heard(session, self.now) else {
                     draft.because(format!("ignored a message of the closed session {session}"));
                     return draft.finish();
                 };
@@ -297,7 +233,7 @@ impl Leader {
                 }
             }
             Input::WorkerDetached { session } => {
-                self.detached(&mut draft, session);
+                self.workers.detached(&mut draft, session);
                 reach = if self.is_large() { Reach::Workload } else { reach };
             }
             Input::Adopted { job, generation, facts } => {
@@ -325,26 +261,17 @@ impl Leader {
         draft.finish()
     }
 
-    fn lacks_task(&self, workload: &Workload) -> bool {
-        let has_ends = || self.gangs.get(&workload.id).is_some_and(|gang| !gang.ends.is_empty());
-        workload.is_placed() && (workload.gang().len() < workload.tasks().1 as usize || has_ends())
-    }
-
     /// Updates what is known of the gangs of workloads that were written.
     fn follow(&mut self) {
-        for id in std::mem::take(&mut self.changed) {
-            self.due.insert(id.clone());
-            let found = self.index.get(&id);
-            self.is_settled &= found.is_some_and(|workload| workload.phase() != Phase::Queued);
-            let Some(workload) = found else {
-                self.gangs.remove(&id);
-                self.moments.remove(&id);
-                continue;
-            };
-            let generation = workload.generation();
-            let gang = self.gangs.entry(id).or_insert_with(|| Gang::new(generation, None));
-            if gang.generation != generation {
-                *gang = Gang::new(generation, None);
+        for id in self.work_queue.requeue_written() {
+            let live = self.index.get(&id);
+            if live.is_none_or(|workload| workload.phase() == Phase::Queued) {
+                self.scheduler.request_cycle();
+            }
+
+            match live {
+                Some(workload) => self.gangs.track(workload),
+                None => self.gangs.forget(&id),
             }
         }
     }
@@ -355,7 +282,7 @@ impl Leader {
             draft.because(format!("refused: {refusal}"));
         }
         draft.answer(reply);
-        self.is_settled = false;
+        self.scheduler.request_cycle();
         self.kill_unneeded(&mut draft, Some(&BTreeSet::new()));
         draft.finish()
     }
@@ -364,17 +291,17 @@ impl Leader {
     fn move_on(&mut self, draft: &mut Draft, records: &Records, reach: Reach) {
         let now = self.now;
         if reach == Reach::Cluster {
-            self.due.extend(self.index.placed().map(|workload| workload.id.clone()));
-            self.starting.clone_from(&self.due);
-            debug_assert_eq!(self.usage, usage::Usage::new(self.index.placed()));
-            let has_cordons = self.has_cordons();
+            self.work_queue.extend(self.index.placed().map(|workload| workload.id.clone()));
+            self.scheduler.reset_starting(self.work_queue.due().clone());
+            debug_assert_eq!(*self.scheduler.usage(), usage::Usage::new(self.index.placed()));
+            let has_cordons = self.workers.has_cordons();
             let to_review = self.index.queue().filter(|workload| {
                 has_cordons
                     || workload.overdue(now).is_some()
                     || !workload.status.setup.failed.is_empty()
             });
-            self.due.extend(to_review.map(|workload| workload.id.clone()));
-            (self.is_settled, self.queue_state.is_unfinished) = (false, true);
+            self.work_queue.extend(to_review.map(|workload| workload.id.clone()));
+            self.scheduler.request_full_cycle();
             self.expire(draft);
         }
         if reach >= Reach::Slots {
@@ -387,12 +314,12 @@ impl Leader {
         }
         let mut looked_at = BTreeSet::new();
         while !draft.has_writes()
-            && let Some(id) = self.due.pop_first()
+            && let Some(id) = self.work_queue.pop()
         {
             if let Some(workload) = self.index.get(&id).cloned() {
                 self.advance(draft, records, &workload);
-                if self.lacks_task(&workload) {
-                    self.lacking.insert(id.clone());
+                if self.gangs.lacks_task(&workload) {
+                    self.work_queue.wait_for_slot(id.clone());
                 }
             }
             looked_at.insert(id);
@@ -405,7 +332,7 @@ impl Leader {
         }
         if reach >= Reach::Slots || draft.has_writes() {
             self.kill_unneeded(draft, (reach != Reach::Cluster).then_some(&looked_at));
-            self.collect_left(draft);
+            self.retention.collect_left(draft, &self.workers);
         }
     }
 

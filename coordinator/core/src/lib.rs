@@ -1,17 +1,22 @@
-//! The replicated records and the leader's decisions, without input and output.
+//! The coordinator's decision core: the replicated records and the leader's decisions, with no I/O.
 //!
 //! Nothing here uses sockets, threads, clocks or random numbers: the time comes in as [`Millis`],
 //! everything else as an [`Input`], and the result is a [`Decision`]. The same inputs therefore give the
 //! same decisions, which the golden scripts in `tests/decisions/scripts` show. The `clippy.toml` of this
 //! crate forbids the calls that would break this.
 //!
-//! Jobs, commands and replicas share one engine (`leader/engine.rs`). A new kind of workload needs a variant of `Spec`, a branch
-//! in each function of `leader/policy.rs`, a program that the worker starts, and a look at the other places that test the kind.
+//! Jobs, commands and replicas (together, workloads) share one engine (`leader/engine.rs`). A new
+//! kind of workload needs a variant of `Spec`, a branch in each function of `leader/policy.rs`, a
+//! program that the worker starts, and a review of the other code that checks the kind.
 //!
-//! Some designs keep transactions small. A run holds only the id of its experiment, so renaming that writes no run. Ended trials
-//! move from their search to pages. An event is recorded only if a trigger waits for it. The load of replicas and the demand at
-//! gateways stay in the leader's memory. Registering, approving, deploying and rolling back are each one `Apply`, so a pipeline
-//! does them once. Rules travel beside a job's specification, so they affect no checkpoint.
+//! Several design choices keep transactions small:
+//! - A run stores only its experiment's id, so renaming the experiment rewrites no runs.
+//! - Finished trials move from their search's record to separate page records.
+//! - An event is recorded only if a trigger waits for it.
+//! - Replica load and gateway demand stay in the leader's memory.
+//!
+//! Registering, approving, deploying and rolling back are each one `Apply`, so a pipeline does them
+//! once. Rules are sent separately from a job's specification, so they affect no checkpoint.
 
 #![forbid(unsafe_code)]
 #![warn(clippy::disallowed_methods)]

@@ -1,7 +1,8 @@
-//! The coordinators of a cluster, and the steps by which they change.
+//! Raft membership: which coordinators form the cluster, and the steps that add or remove one.
 //!
-//! Invariants: a step changes one seat, so the majorities before and after it overlap; a coordinator votes only after it
-//! has caught up; the leader never removes itself; the id of a removed coordinator is not used again.
+//! Invariants: a step changes one member, so the majorities before and after it overlap; a
+//! coordinator votes only after it has caught up; the leader never removes itself; a removed
+//! coordinator's id is never reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +14,23 @@ use crate::decision::Refusal;
 use crate::records::Records;
 use crate::transaction::{RecordKey, Transaction, Write};
 
-/// The kind of the one record. A cluster has none until its members change, or it is restored.
+/// The kind of the single membership record. A cluster has none until its members change or it is
+/// restored.
 pub const KIND_MEMBERS: &str = "members";
 const GROUP: &str = "group";
-/// Most coordinators: seven, and one that replaces another.
+/// Maximum number of coordinators: seven, plus one that is replacing another.
 pub const SEATS_MAX: usize = 8;
-/// A new coordinator votes when it lacks at most so many entries of the log.
+/// A new coordinator becomes a voter once it is at most this many log entries behind.
 const LAG_MAX: u64 = 1_000;
 
-/// The coordinators.
+/// The cluster's coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// In the order of their ids. Empty: this coordinator waits to be added.
+    /// The members, sorted by id. Empty if this coordinator is waiting to be added.
     pub seats: Vec<Seat>,
-    /// Those that have left.
+    /// The ids of removed coordinators.
     pub removed: BTreeSet<NodeId>,
-    /// Grows with every step.
+    /// The number of membership steps committed so far.
     pub changes: u64,
     /// The id of the backup from which the cluster was last restored, or empty.
     pub origin: String,
@@ -37,53 +39,54 @@ pub struct Members {
 /// One coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seat {
-    /// Its id.
+    /// The coordinator's node id.
     pub node: NodeId,
-    /// Where the others reach it.
+    /// Where the other coordinators reach this one.
     pub address: Address,
-    /// False: it only receives the log.
+    /// Whether the coordinator is a voter. If not, it only receives the log.
     pub votes: bool,
 }
 
-/// What an administrator asks for. The new coordinator votes before the old one leaves.
+/// A membership change requested by an administrator. The new coordinator becomes a voter before
+/// the old one leaves.
 #[derive(Clone, Debug, Default)]
 pub struct Change {
-    /// The new one.
+    /// The coordinator to add.
     pub add: Option<Member>,
-    /// The old one.
+    /// The coordinator to remove.
     pub remove: Option<NodeId>,
 }
 
-/// What a coordinator of this cluster has just answered.
+/// The state that a coordinator of this cluster has just reported.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seen {
-    /// Whether its release can change the members.
+    /// Whether the coordinator's release supports membership changes.
     pub can_change: bool,
-    /// Whether it has no log, and waits to be added.
+    /// Whether the coordinator has no log and is waiting to be added.
     pub waits: bool,
-    /// Whether it knows the present members, and has loaded the archive.
+    /// Whether the coordinator knows the current members and has loaded the archive.
     pub is_ready: bool,
-    /// The last entry that it has applied.
+    /// The last log entry that the coordinator applied.
     pub applied: u64,
 }
 
-/// What the leader does next.
+/// The leader's next step in a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Nothing is left to do.
     Done,
-    /// Asks again soon. The text says what it waits for.
+    /// Check again soon. The message says what the leader is waiting for.
     Wait(String),
-    /// The new coordinator does not answer. It may be starting.
+    /// The new coordinator does not respond. It may still be starting.
     Silent(String),
-    /// Lets this coordinator lead, which then goes on.
+    /// Transfer leadership to this coordinator, which continues the change.
     HandOver(NodeId),
-    /// Commits these members. The text says what has changed.
+    /// Commit this membership. The message says what changed.
     Commit(Members, String),
 }
 
 impl Members {
-    /// Coordinators that begin a cluster together.
+    /// Creates the membership for coordinators that start a cluster together.
     pub fn first<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
         let seat = |it: &Member| Seat { node: it.node, address: it.address.clone(), votes: true };
         let mut seats: Vec<_> = members.into_iter().map(seat).collect();
@@ -91,42 +94,43 @@ impl Members {
         Self { seats, ..Self::default() }
     }
 
-    /// Those in the records.
+    /// Reads the stored membership, if there is one.
     pub fn of(records: &Records) -> Option<Self> {
         serde_json::from_slice(&records.get_live(KIND_MEMBERS, GROUP)?.json).ok()
     }
 
-    /// The transaction that records them.
+    /// Builds the transaction that stores this membership.
     pub fn transaction(&self) -> Transaction {
         let json = serde_json::to_vec(self).expect("numbers and texts are valid JSON");
         let writes = vec![Write::Put { key: RecordKey::new(KIND_MEMBERS, GROUP), json }];
         Transaction { writes, ..Transaction::default() }
     }
 
-    /// The seat of a coordinator.
+    /// Returns the member with this node id.
     pub fn seat(&self, node: NodeId) -> Option<&Seat> {
         self.seats.iter().find(|seat| seat.node == node)
     }
 
-    /// All but this one.
+    /// Returns the ids of all members except `node`.
     pub fn others(&self, node: NodeId) -> Vec<NodeId> {
         self.seats.iter().map(|seat| seat.node).filter(|other| *other != node).collect()
     }
 
-    /// Those that vote.
+    /// Returns the voting members.
     pub fn voters(&self) -> impl Iterator<Item = &Seat> {
         self.seats.iter().filter(|seat| seat.votes)
     }
 
-    /// Whether the cluster has ever had a second coordinator.
+    /// Returns whether the cluster has ever had a second coordinator.
     pub fn has_peers(&self) -> bool {
         self.seats.len() > 1 || !self.removed.is_empty()
     }
 
-    /// The next step of a change. `seen` has the coordinators that answer, with the leader and the new one.
+    /// Returns the next step of a change. `reports` covers the coordinators that respond, including
+    /// the leader and the new one.
     ///
     /// # Errors
-    /// If the change is wrong, or would leave the cluster without a majority.
+    /// Fails if the change is invalid, or would leave the cluster without a majority.
     pub fn step(
         &self,
         change: &Change,
@@ -141,6 +145,7 @@ impl Members {
         if let Some(new) = change.add.as_ref().filter(|new| Some(new.node) == change.remove) {
             return Err(self.taken(new.node, "cannot replace itself"));
         }
+
         let mut step = Step::Done;
         if let Some(new) = &change.add {
             step = self.add(new, leader, seen)?;
@@ -148,7 +153,8 @@ impl Members {
         if let (Step::Done, Some(node)) = (&step, old) {
             step = self.remove(node, leader, seen)?;
         }
-        match seen.iter().find(|(_, seen)| !seen.can_change) {
+
+        match seen.iter().find(|(_, report)| !report.can_change) {
             Some((node, _)) if step != Step::Done => Err(Refusal::Conflict(format!(
                 "coordinator {node} runs an earlier release, which cannot change the members: upgrade it first"
             ))),
@@ -172,6 +178,7 @@ impl Members {
         if seat.is_some_and(|seat| seat.votes) {
             return Ok(Step::Done);
         }
+
         if let Some(other) = self.seats.iter().find(|it| it.address == *address && it.node != *node)
         {
             return Err(Refusal::Conflict(format!(
@@ -183,17 +190,20 @@ impl Members {
             let text = format!("a cluster has at most {SEATS_MAX} coordinators: remove one first");
             return Err(Refusal::Conflict(text));
         }
+
         let Some(new) = seen.get(node) else {
             return Ok(Step::Silent(format!(
                 "no coordinator {node} of this cluster answers at {address}: start `cluster coordinator --join` \
                  there, with the same cluster.id, token and certificate authority"
             )));
         };
+
         let mut next = Self { changes: self.changes + 1, ..self.clone() };
         next.seats.retain(|seat| seat.node != *node);
         next.seats.push(Seat { node: *node, address: address.clone(), votes: seat.is_some() });
         next.seats.sort_by_key(|seat| seat.node);
         let newest = seen.get(&leader).map_or(0, |leader| leader.applied);
+
         match seat {
             None if new.waits => Ok(Step::Commit(next, format!("{node} receives the records"))),
             None => Err(Refusal::Conflict(format!(
@@ -216,6 +226,7 @@ impl Members {
         let mut next = Self { changes: self.changes + 1, ..self.clone() };
         next.seats.retain(|seat| seat.node != node);
         next.removed.insert(node);
+
         let (answering, silent): (Vec<_>, Vec<_>) =
             next.voters().partition(|seat| seen.contains_key(&seat.node));
         let needed =
@@ -234,6 +245,7 @@ impl Members {
                 list(silent.into_iter())
             )));
         }
+
         Ok(match node == leader {
             true => Step::HandOver(best),
             false => Step::Commit(next, format!("{node} is removed")),
@@ -261,11 +273,12 @@ mod tests {
         Member { node: NodeId(node), address: format!("c{node}:1").parse().expect("an address") }
     }
 
-    /// The steps of a change while n1 leads at first, or why it is refused.
+    /// Runs a change with n1 as the initial leader, and returns its step messages or the refusal.
     fn steps(members: &mut Members, add: Option<u64>, remove: Option<u64>, up: &[u64]) -> String {
         let change = Change { add: add.map(member), remove: remove.map(NodeId) };
         let one = Seen { can_change: true, waits: true, is_ready: true, applied: 5 };
         let seen = up.iter().map(|node| (NodeId(*node), one)).collect();
+
         let (mut leader, mut said) = (NodeId(1), Vec::new());
         loop {
             match members.step(&change, leader, &seen) {
@@ -302,6 +315,7 @@ mod tests {
             let found = steps(&mut three(), add, remove, up);
             assert!(found.starts_with(expected), "{found}");
         }
+
         let (mut members, up) = (three(), [1, 2, 3]);
         for (node, expected) in [(3, "n3 is removed"), (3, ""), (2, "n2 is removed")] {
             assert_eq!(steps(&mut members, None, Some(node), &up), expected);
@@ -317,10 +331,12 @@ mod tests {
         let step = |members: &Members, new| {
             members.step(&change, NodeId(1), &[(NodeId(1), leader), (NodeId(2), new)].into())
         };
+
         let alone = Members::first(&[member(1)]);
         let refusal = |new| step(&alone, new).expect_err("refused").to_string();
         assert!(refusal(leader).contains("a cluster of its own"));
         assert!(refusal(Seen { waits: true, ..Seen::default() }).contains("earlier release"));
+
         let Ok(Step::Commit(two, _)) = step(&alone, Seen { waits: true, ..leader }) else {
             panic!("not added");
         };

@@ -1,8 +1,8 @@
-//! Brings the records of earlier releases into the present kinds and formats. A leader commits these transactions before
-//! it decides anything.
+//! Migrates records from earlier releases to the current kinds and formats. A leader commits these
+//! transactions before it decides anything.
 //!
-//! Invariant: each step changes only what is still in a former format. So a new leader continues where the former one was
-//! lost, and otherwise finds nothing to do.
+//! Invariant: each step changes only records that are still in an old format. So a new leader
+//! continues where the previous one stopped, and otherwise finds nothing to do.
 
 mod commands;
 mod models;
@@ -12,10 +12,11 @@ use crate::kinds::{self, KINDS};
 use crate::records::{HEAD, Head, KIND_ARCHIVE, RecordError, Records};
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX, Transaction, Write};
 
-/// What becomes of one record. The records contain the results of all earlier steps.
+/// Returns the writes that migrate one record. The records already include the results of all
+/// earlier steps.
 type Step = fn(&Records, &RecordKey, &[u8]) -> serde_json::Result<Vec<Write>>;
 
-/// For records that change their kind or id, in order: the kind, the beginning of the ids, and the step.
+/// The migrations for records that change kind or id, in order, as `(kind, id prefix, step)`.
 const STEPS: &[(&str, &str, Step)] = &[
     ("endpoint", "", endpoints::workload),
     ("name", "endpoint/", endpoints::name),
@@ -27,7 +28,7 @@ const STEPS: &[(&str, &str, Step)] = &[
     ("resource", "EndpointConfig/", models::config),
 ];
 
-/// The transactions, in order, and the records after them.
+/// Returns the migration transactions in order, and the records after applying them.
 ///
 /// # Errors
 /// If a record is damaged, or a newer release wrote it.
@@ -35,6 +36,7 @@ pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordE
     records.read::<Head>(KIND_ARCHIVE, HEAD)?;
     let formats = KINDS.iter().map(|kind| (kind.name(), "", reformat as Step));
     let (mut records, mut transactions, mut bytes) = (records.clone(), Vec::new(), 0);
+
     for (kind, id_prefix, step) in formats.chain(STEPS.iter().copied()) {
         let former = records.clone();
         for (key, found) in former.live(kind, id_prefix) {
@@ -43,9 +45,11 @@ pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordE
             if writes.is_empty() {
                 continue;
             }
+
             records.bury(&mut writes);
             let own = Transaction { writes, ..Transaction::default() };
             records.apply(records.applied() + 1, &own);
+
             let added: usize = own.writes.iter().map(Write::bytes).sum();
             bytes += added;
             match transactions.last_mut() {
@@ -59,6 +63,7 @@ pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordE
             }
         }
     }
+
     Ok((transactions, records))
 }
 

@@ -1,9 +1,11 @@
-//! Makes addresses follow the store, when a cluster is restored to another one or its store is moved by hand.
+//! Rewrites the URIs in records when a cluster is restored to another store, or its store is moved
+//! by hand.
 //!
-//! An address in the store means a key there. Records have it in full, as programs read it and as all releases have written it,
-//! and the [`Base`] says to which store it is relative. For another store, the live records are rewritten, and the move is noted in
-//! each segment of the archive, whose records are rewritten when they are read. Every text is looked at, whatever its key is, so
-//! that no new field is forgotten.
+//! Records hold store URIs in full, because programs read them that way and all releases have
+//! written them that way. [`StoreBase`] says which store they refer to. After a move, live records
+//! are rewritten immediately, while each archive segment notes the move and has its records
+//! rewritten on read. Every string is examined regardless of its key, so that no new field is
+//! missed.
 
 use std::cmp::Reverse;
 
@@ -19,18 +21,19 @@ pub use crate::records::Move;
 use crate::records::{HEAD, Head, KIND_ARCHIVE, Records};
 use crate::transaction::{RecordKey, Transaction, Write};
 
-/// The members with what users have written for people.
+/// Fields that hold users' free-form text, which is never rewritten.
 const NOTES: [&str; 2] = ["description", "tags"];
-/// What can stand before and after an address in a longer text, besides spaces.
+/// The characters, besides whitespace, that can precede and follow a URI in a longer string.
 const BEFORE: &str = "\"'`=:,;([{<>|";
 const AFTER: &str = "/\"'`\\:,;)]}<>|";
 
-/// The one record that names the store to which the addresses in all others belong.
+/// The single record that names the store that all other records' URIs refer to.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Base {
-    /// Its address, without a slash at the end.
+    /// The store's URI, without a trailing slash.
     pub uri: String,
-    /// Random. The store has an object of this name, so its copies can be told from a `store.uri` that is a mistake.
+    /// A random name. The store has an object with this name, which distinguishes a copy of the
+    /// store from a mistaken `store.uri`.
     pub mark: String,
 }
 
@@ -38,23 +41,24 @@ impl Base {
     const KIND: &str = "store";
     const ID: &str = "base";
 
-    /// `None`: no leader of this release has written it yet.
+    /// Reads the record. Returns `None` if no leader of this release has written it yet.
     pub fn of(records: &Records) -> Option<Self> {
         serde_json::from_slice(&records.get_live(Self::KIND, Self::ID)?.json).ok()
     }
 
-    /// That of a cluster which has none. Earlier releases have noted their store only with the roles.
+    /// Creates the record for a cluster that has none. Earlier releases recorded their store only
+    /// in the roles record.
     pub fn first(records: &Records, store: &str, mark: String) -> Self {
         let noted = Some(team::store(records)).filter(|it| !it.is_empty());
         Self { uri: noted.unwrap_or_else(|| store.trim_end_matches('/').to_owned()), mark }
     }
 
-    /// The key of the mark in the store.
+    /// Returns the store key of the marker object.
     pub fn mark_key(&self) -> String {
         format!("clusters/{}", self.mark)
     }
 
-    /// Sets it.
+    /// Returns the write that stores this record.
     pub fn write(&self) -> Write {
         put(Self::KIND, Self::ID, self)
     }
@@ -64,55 +68,57 @@ fn put(kind: &str, id: &str, record: &impl Serialize) -> Write {
     Write::Put { key: RecordKey::new(kind, id), json: json!(record).to_string().into_bytes() }
 }
 
-/// The folder in a store with the files for which users name no place.
+/// Returns the store folder for files whose location users do not specify.
 pub fn files_key(store: &str) -> &'static str {
     if store.starts_with("file://") { "buckets/cohort" } else { "files" }
 }
 
-/// The default address of one of a project's folders, such as `capture`.
+/// Returns the default URI of one of a project's folders, such as `capture`.
 pub(crate) fn default_folder_uri(store: &str, project: &str, folder: &str) -> String {
     format!("{}/{}", files_uri(store), api::records::place(project, folder))
 }
 
-/// The address under which users know the folder of [`files_key`].
+/// Returns the URI by which users know the [`files_key`] folder.
 fn files_uri(store: &str) -> String {
     if store.starts_with("s3://") { format!("{store}/files") } else { format!("s3://{OWN_BUCKET}") }
 }
 
-/// Replaces the beginnings of addresses.
+/// Replaces URI prefixes.
 #[derive(Debug)]
 pub struct Mover {
-    /// What is found and what it becomes, the longest first.
+    /// `(prefix, replacement)` pairs, longest prefix first.
     rules: Vec<(String, String)>,
-    /// The former folder of the buckets, if the new store has none.
+    /// The old store's bucket folder, if the new store has none.
     buckets: Option<String>,
 }
 
 impl Move {
-    /// `None`: it is the same store.
+    /// Creates a move, or returns `None` if both URIs name the same store.
     pub fn between(from: &str, to: &str) -> Option<Self> {
         let [from, to] = [from, to].map(|uri| uri.trim_end_matches('/').to_owned());
         (!from.is_empty() && from != to).then_some(Self { from, to })
     }
 
-    /// What carries it out.
+    /// Builds the rewriter that carries out this move.
     pub fn mover(&self) -> Mover {
         let Self { from, to } = self;
         let built_in = format!("s3://{OWN_BUCKET}/built-in");
         let mut rules = vec![
             (from.clone(), to.clone()),
             (files_uri(from), files_uri(to)),
-            // These stay, also if a shorter rule fits them.
+            // These stay unchanged, even if a shorter prefix matches them.
             (to.clone(), to.clone()),
             (built_in.clone(), built_in),
         ];
         if files_key(from) != files_key(to) {
             rules.push((format!("{from}/{}", files_key(from)), files_uri(to)));
         }
+
         let [former, new] = [from, to].map(|uri| uri.strip_prefix("file://"));
         if let (Some(former), Some(new)) = (former, new) {
             rules.extend([(former.to_owned(), new.to_owned()), (new.to_owned(), new.to_owned())]);
         }
+
         rules.retain(|(found, _)| !found.is_empty());
         rules.sort_by_key(|(found, _)| Reverse(found.len()));
         let buckets = former.filter(|_| new.is_none()).map(|path| format!("{path}/buckets"));
@@ -121,11 +127,12 @@ impl Move {
 }
 
 impl Mover {
-    /// A text with the new addresses. They can be anywhere in it, as in `--data=s3://…`.
+    /// Rewrites the URIs in a string. They can appear anywhere in it, as in `--data=s3://…`.
     fn text(&self, text: &str) -> String {
         if !self.rules.iter().any(|(found, _)| text.contains(found.as_str())) {
             return text.to_owned();
         }
+
         let (mut moved, mut rest, mut may_begin) = (String::new(), text, true);
         while let Some(first) = rest.chars().next() {
             let fits = |(found, _): &&(String, String)| {
@@ -169,54 +176,60 @@ impl Mover {
         }
     }
 
-    /// A document of JSON with the new addresses. `None`: it stays as it is.
+    /// Rewrites the URIs in a JSON document. Returns `None` if nothing changes.
     pub fn document(&self, json: &[u8]) -> Option<Vec<u8>> {
         let former: Value = serde_json::from_slice(json).ok()?;
         let moved = self.value(&former);
         (moved != former).then(|| moved.to_string().into_bytes())
     }
 
-    /// The same for a record. Those of rights name places of the hosts, and those without a kind name only keys.
+    /// Rewrites a record. Skips access-control records, which name host locations, and records
+    /// without a registered kind, which hold only keys.
     pub fn record(&self, kind: &str, json: &[u8]) -> Option<Vec<u8>> {
         kinds::named(kind).filter(|_| !team::has_kind(kind))?;
         self.document(json)
     }
 }
 
-/// A trigger knows objects by their keys, so it would take all for new if these have changed. It begins again with those
-/// that are there. `None`: it need not.
+/// Resets a trigger whose watched object keys changed, since it would otherwise treat all objects
+/// as new. Returns `None` if no reset is needed.
 fn restart_trigger(former: &[u8], moved: &[u8]) -> Option<Vec<u8>> {
     let key = |record: &Value| {
         let uri = record["spec"]["source"]["objects"]["uri"].as_str()?;
         bucket_and_key(uri).map(|(_, key)| key.to_owned())
     };
+
     let former: Value = serde_json::from_slice(former).ok()?;
     let mut moved: Value = serde_json::from_slice(moved).ok()?;
     if key(&former) == key(&moved) || former["status"]["seen"].is_null() {
         return None;
     }
+
     moved["status"]["seen"] = Value::Null;
     moved["spec"]["source"]["objects"]["existing"] = json!(false);
     Some(moved.to_string().into_bytes())
 }
 
-/// What leaves `store` as the only open one: it closes the stores that the records name, and the `other` place.
+/// Returns the writes that leave `store` as the only open store, by closing those named in the
+/// records and the `other` location.
 pub fn close_others(records: &Records, store: &str, other: Option<&str>) -> Vec<Write> {
     let store = store.trim_end_matches('/');
     let mut record = team::read::<Places>(records, Places::ID).unwrap_or_else(|| {
         let name = Places::ID.parse().expect("a plain word");
         Record::of(Places::ID.to_owned(), name, PlacesSpec::default(), ())
     });
+
     let (closed, noted) = (&mut record.spec.closed, team::store(records));
     let before = closed.clone();
     let base = Base::of(records).map(|base| base.uri).unwrap_or_default();
     for uri in [other.unwrap_or_default(), base.as_str(), noted.as_str()] {
-        // The address of a former store may now mean the files of the projects.
+        // A previous store's URI may now point to the projects' files, which must stay open.
         if !uri.is_empty() && uri != store && places::below(uri, &files_uri(store)).is_none() {
             places::close(closed, uri);
         }
     }
     closed.retain(|place| *place != places::plain(store));
+
     let mut writes = Vec::new();
     if *closed != before {
         record.revision += 1;
@@ -229,16 +242,16 @@ pub fn close_others(records: &Records, store: &str, other: Option<&str>) -> Vec<
     writes
 }
 
-/// How the records follow the store.
+/// The changes that bring the records to a new store.
 #[derive(Debug, Default)]
 pub struct Steps {
-    /// In this order. Until the last one is committed, a leader can begin again.
+    /// The transactions, in order. Until the last one is committed, a leader can start over.
     pub transactions: Vec<Transaction>,
-    /// What users must be told.
+    /// Warnings to show to users.
     pub warnings: Vec<String>,
 }
 
-/// Brings the records to the new store, and closes the former one.
+/// Plans how to rewrite the records for the new store and close the old one.
 pub fn follow(records: &Records, moved: &Move) -> Steps {
     let (mut steps, mover) = (Steps::default(), moved.mover());
     let transaction = |writes| Transaction { writes, ..Transaction::default() };
@@ -256,6 +269,7 @@ pub fn follow(records: &Records, moved: &Move) -> Steps {
         }
         steps.transactions.push(transaction(vec![Write::Put { key: key.clone(), json }]));
     }
+
     let mut last = close_others(records, &moved.to, Some(&moved.from));
     let mut head = Head::clone(records.head());
     if !head.segments.is_empty() {
@@ -268,7 +282,8 @@ pub fn follow(records: &Records, moved: &Move) -> Steps {
     steps
 }
 
-/// The same for the records of a backup, which no log has yet. It closes the place of the `backup`, too. Returns the warnings.
+/// Applies `moves` directly to a backup's records, which are in no log yet, and closes the `backup`
+/// location too. Returns the warnings.
 pub fn restore(
     records: &mut Records,
     store: &str,
@@ -279,11 +294,13 @@ pub fn restore(
     let apply = |records: &mut Records, writes: Vec<Write>| {
         records.apply(records.applied() + 1, &Transaction { writes, ..Transaction::default() });
     };
+
     for moved in moves {
         let steps = follow(records, moved);
         warnings.extend(steps.warnings);
         apply(records, steps.transactions.into_iter().flat_map(|it| it.writes).collect());
     }
+
     let writes = close_others(records, store, backup);
     apply(records, writes);
     warnings
@@ -337,8 +354,14 @@ mod tests {
 
     #[test]
     fn a_restore_moves_live_and_archived_records_and_closes_what_it_leaves() {
-        let (nonce, mark, moves) = Default::default();
-        let segments = vec![Segment { last: 1, nonce, mark, bytes: 0, deleted_ms: None, moves }];
+        let segments = vec![Segment {
+            last: 1,
+            nonce: Default::default(),
+            mark: Default::default(),
+            bytes: 0,
+            deleted_ms: None,
+            moves: Default::default(),
+        }];
         let selection = json!({ "rule": "prefix", "buckets": "/a/buckets" });
         let command =
             json!({ "tags": { "was": "s3://cohort/x" }, "spec": ["s3://cohort/x", selection] });
@@ -360,6 +383,7 @@ mod tests {
         let moves = [moved];
         let warnings = restore(&mut records, "s3://b/c", &moves, Some("gs://kept/monday/"));
         assert!(matches!(&warnings[..], [one] if one.contains("trigger `t`")), "{warnings:?}");
+
         let read = |kind, id| records.read::<Value>(kind, id).expect("JSON").expect("a record").1;
         let spec = json!(["s3://b/c/files/x", { "rule": "prefix" }]);
         assert_eq!(
@@ -369,10 +393,12 @@ mod tests {
         let objects = json!({ "objects": { "uri": "s3://b/c/files/in/", "existing": false } });
         let trigger = json!({ "spec": { "source": objects }, "status": { "seen": null } });
         assert_eq!(read("trigger", "t"), trigger);
+
         assert_eq!((&records.head().segments[0].moves[..], records.head().moved), (&moves[..], 1));
         assert_eq!(places::all(&records), ["file:///a", "gs://kept/monday"]);
         assert_eq!(Base::of(&records), Some(Base { uri: "s3://b/c".into(), mark: "m".into() }));
-        // An earlier release would take a record that it cannot read for "on".
+        // No roles record may be written: an earlier release would treat one that it cannot read as
+        // enabled.
         assert_eq!(records.count(Roles::NAME), 0);
     }
 
@@ -384,6 +410,7 @@ mod tests {
             records.apply(records.applied() + 1, &transaction);
             (transaction.writes.len(), places::all(&records).join(" "))
         };
+
         commit(&|records| vec![Base::first(records, "s3://a/", "m".into()).write()]);
         assert_eq!(commit(&|records| close_others(records, "s3://a/", None)), (0, String::new()));
         assert_eq!(commit(&|records| close_others(records, "s3://b", None)), (1, "s3://a".into()));

@@ -1,7 +1,9 @@
-//! What the projects have spent: the records of the ledger, and reports from them. `leader/ledger.rs` writes them.
+//! Ledger records of project spending, and the reports built from them. `leader/ledger.rs` writes
+//! the records.
 //!
-//! Invariant: the time of a workload up to its `accounted_ms` is in the ledger, and later time follows from its record. So each
-//! millisecond counts once, also after the workload is deleted.
+//! Invariant: the ledger holds a workload's usage up to its `accounted_ms`, and later usage is
+//! derived from the workload record. Each millisecond therefore counts once, even after the
+//! workload is deleted.
 
 use std::collections::BTreeMap;
 
@@ -17,22 +19,22 @@ use crate::records::Records;
 use crate::spent::{DAY_MS, DAYS_KEPT, Day, Spent, Used};
 use crate::text::quoted;
 
-/// The kind of the entries of the ledger. An id begins with the day.
+/// The record kind of ledger entries. Each id begins with the day.
 pub const KIND_USAGE: &str = "usage";
-/// The kind of what a project has spent. The id is the project.
+/// The record kind of per-project spending totals. The id is the project name.
 pub const KIND_SPENT: &str = "spent";
-/// The longest time of one report.
+/// The most days that one report can cover.
 const REPORT_DAYS_MAX: u64 = 3_660;
-/// The tags of a workload that count, as in SageMaker.
+/// The most tags per workload that are used for cost allocation, as in SageMaker.
 const TAGS_MAX: usize = 50;
 const TAG_CHARS_MAX: usize = 256;
 
-/// What the workloads have in common whose costs are added up.
+/// The key by which the ledger groups workload costs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Account {
     pub(crate) project: String,
     user: String,
-    /// That of the record that has started the workload, or else its own.
+    /// The kind of the parent record that started the workload, or else the workload's own kind.
     kind: String,
     pub(crate) tags: BTreeMap<String, String>,
 }
@@ -50,10 +52,11 @@ impl Account {
     }
 }
 
-/// What a workload has used from its last account until a time, on each day.
+/// Returns a workload's daily usage between its `accounted_ms` and `until`.
 pub(crate) fn accrued(status: &JobStatus, until: Millis) -> Vec<(Day, Used)> {
     let has_slots = status.phase.is_active() && !status.gang.is_empty();
     let Some(mut from) = status.accounted_ms.filter(|_| has_slots) else { return Vec::new() };
+
     let (earliest, mut days) = (Day(Day::of(until).0.saturating_sub(DAYS_KEPT)), Vec::new());
     while from < until.0 {
         let day = Day::of(Millis(from)).max(earliest);
@@ -64,7 +67,8 @@ pub(crate) fn accrued(status: &JobStatus, until: Millis) -> Vec<(Day, Used)> {
     days
 }
 
-/// What an account has used on one day. Each leader begins entries of its own, so it never has to read one.
+/// One account's usage on one day. Each leader starts new entries, so it never has to read an
+/// existing one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) day: Day,
@@ -72,7 +76,8 @@ pub(crate) struct Entry {
     pub(crate) used: Used,
 }
 
-/// The value of an entry for one word of [`Request::by`].
+/// Returns the entry's value for one dimension in [`Request::by`], or `None` if the dimension is
+/// unknown.
 fn value(entry: &Entry, by: &str) -> Option<String> {
     Some(match by {
         "project" => entry.account.project.clone(),
@@ -87,11 +92,12 @@ fn value(entry: &Entry, by: &str) -> Option<String> {
     })
 }
 
-/// The days and the groups that a request means.
+/// Validates a report request, and returns its first day, last day and grouping dimensions.
 fn checked(request: &Request, now: Millis) -> Result<(Day, Day, Vec<String>), Refusal> {
     let day = |text: &Option<String>| text.as_deref().map(Day::parse).transpose();
     let to = day(&request.to)?.map_or(Day::of(now), |(_, last)| last);
     let from = day(&request.from)?.map_or(to.first_of_month(), |(first, _)| first);
+
     if to < from {
         return Err(Refusal::Invalid(format!("the first day, {from}, is after the last, {to}")));
     }
@@ -100,15 +106,21 @@ fn checked(request: &Request, now: Millis) -> Result<(Day, Day, Vec<String>), Re
             "found the time from {from} to {to}: expected 1 to {REPORT_DAYS_MAX} days"
         )));
     }
-    let (project, user, kind, tags) = Default::default();
-    let any =
-        Entry { day: to, account: Account { project, user, kind, tags }, used: Used::default() };
-    if let Some(other) = request.by.iter().find(|by| value(&any, by).is_none()) {
+
+    let account = Account {
+        project: String::new(),
+        user: String::new(),
+        kind: String::new(),
+        tags: BTreeMap::new(),
+    };
+    let empty_entry = Entry { day: to, account, used: Used::default() };
+    if let Some(other) = request.by.iter().find(|dimension| value(&empty_entry, dimension).is_none()) {
         return Err(Refusal::Invalid(format!(
             "cannot add up by {}: expected project, user, kind, day, month or tag:KEY",
             quoted(other)
         )));
     }
+
     match request.by.len() {
         0 => Ok((from, to, vec!["project".to_owned()])),
         1..=8 => Ok((from, to, request.by.clone())),
@@ -118,7 +130,8 @@ fn checked(request: &Request, now: Millis) -> Result<(Day, Day, Vec<String>), Re
     }
 }
 
-/// The sums and the budgets of the projects that `is_shown`. It reads the archive, so it is not for the leader's loop.
+/// Returns the totals and budgets of the projects that `is_shown` accepts. This reads the archive,
+/// so the leader loop must not call it.
 ///
 /// # Errors
 /// If the request is invalid, or a record cannot be read.
@@ -132,6 +145,7 @@ pub fn report(
     let unreadable = |id: &str, error: serde_json::Error| {
         Refusal::Conflict(format!("cannot read record `{id}`: {error}"))
     };
+
     let (mut groups, mut total) = (BTreeMap::<Vec<String>, Used>::new(), Used::default());
     let mut count = |entry: &Entry| {
         if (from..=to).contains(&entry.day) && is_shown(&entry.account.project) {
@@ -140,6 +154,7 @@ pub fn report(
             total.add(&entry.used);
         }
     };
+
     let days = (from.0..=to.0).map(Day);
     for month in days.filter(|day| *day == from || *day == day.first_of_month()) {
         for (key, found) in records.list(KIND_USAGE, &month.month()) {
@@ -152,6 +167,7 @@ pub fn report(
         }
     }
     records.sound()?;
+
     let mut spent = recorded(records);
     for (key, found) in Spec::KINDS.iter().flat_map(|kind| records.live(kind, "")) {
         let workload: Workload<IgnoredAny> =
@@ -161,11 +177,13 @@ pub fn report(
             count(&Entry { day, account: Account::of(&workload, &key.kind), used });
         }
     }
+
     let mut lines: Vec<Line> = groups.into_iter().map(|(group, used)| used.line(group)).collect();
     if by[0] != "day" && by[0] != "month" {
         let size = |line: &Line| (line.paid.unwrap_or(0.0), line.slot_seconds);
         lines.sort_by(|a, b| size(b).0.total_cmp(&size(a).0).then(size(b).1.total_cmp(&size(a).1)));
     }
+
     let projects = team::projects(records).into_iter();
     let budgets = projects.filter(|it| it.spec.budget.amount.is_some() && is_shown(&it.id));
     let budgets = budgets.map(|it| {
@@ -173,11 +191,12 @@ pub fn report(
         let spent = spent.get(&it.id).map_or(0.0, |all| all.within(budget.period, now));
         BudgetLine { standing: budget.standing(&it.id, spent), project: it.id, budget, spent }
     });
+
     let (from, to, total) = (from.to_string(), to.to_string(), total.line(Vec::new()));
     Ok(Report { from, to, by, lines, total, budgets: budgets.collect(), idle: Vec::new() })
 }
 
-/// What the ledger has for the budget of each project.
+/// Returns each project's spending totals, as recorded in the ledger.
 pub(crate) fn recorded(records: &Records) -> BTreeMap<String, Spent> {
     let all = records.live(KIND_SPENT, "");
     all.filter_map(|(key, it)| Some((key.id.clone(), serde_json::from_slice(&it.json).ok()?)))

@@ -1,4 +1,4 @@
-//! What is used on a day, and what counts against a project's budget.
+//! Daily resource usage, and the spending totals that count against a project's budget.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +15,13 @@ use crate::text::quoted;
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
-/// The days of a month. If a cluster has been stopped for longer, the rest counts for the first of them.
+/// How many days of daily totals are kept: one month. If a cluster was stopped for longer, older
+/// usage is booked on the earliest of these days.
 pub(crate) const DAYS_KEPT: u64 = 31;
 
 const EPOCH: Date = date(1970, 1, 1);
 
-/// A day of UTC, counted from the Unix epoch.
+/// A UTC day, counted from the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Day(pub(crate) u64);
 
@@ -41,13 +42,14 @@ impl Day {
         self.to_string().chars().take("2026-01".len()).collect()
     }
 
-    /// The first and the last day of `2026-12-27` or `2026-12`.
+    /// Parses a day (`2026-12-27`) or a month (`2026-12`), and returns its first and last day.
     pub(crate) fn parse(text: &str) -> Result<(Self, Self), Refusal> {
         let found = match text.len() {
             7 => format!("{text}-01").parse::<Date>().ok().map(|it| (it, it.last_of_month())),
             10 => text.parse::<Date>().ok().map(|it| (it, it)),
             _ => None,
         };
+
         let day = |it: Date| u64::try_from(it.duration_since(EPOCH).as_hours() / 24).ok().map(Self);
         found.and_then(|(first, last)| day(first).zip(day(last))).ok_or_else(|| {
             let expected = "expected one such as 2026-03-31, or a month such as 2026-03";
@@ -62,7 +64,7 @@ impl fmt::Display for Day {
     }
 }
 
-/// Time on workers, and its price.
+/// Time spent on workers, and its cost.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Used {
@@ -71,7 +73,7 @@ pub(crate) struct Used {
 }
 
 impl Used {
-    /// That of a workload's present gang in this time.
+    /// Returns the usage of a workload's current gang (all its placed ranks) over `milliseconds`.
     pub(crate) fn by(status: &JobStatus, milliseconds: u64) -> Self {
         let mut cost = Cost::default();
         status.charge_gang(&mut cost, milliseconds);
@@ -98,12 +100,13 @@ impl Used {
     }
 }
 
-/// The sums that the budget of a project needs. They stay in Raft, so a budget holds while the archive cannot be read.
+/// The totals needed to enforce a project's budget. These stay in Raft, so the budget is enforced
+/// even while the archive is unreadable.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Spent {
     total: f64,
-    /// The last days.
+    /// The amount paid on each recent day.
     days: BTreeMap<u64, f64>,
 }
 
@@ -115,7 +118,7 @@ impl Spent {
         self.days.retain(|kept, _| kept + DAYS_KEPT >= day.0);
     }
 
-    /// In the period that has this time.
+    /// Returns the amount paid in the period that contains `now`.
     pub(crate) fn within(&self, period: Period, now: Millis) -> f64 {
         let first = match period {
             Period::Day => Day::of(now),

@@ -1,4 +1,6 @@
-//! Describes a run for the store, and decides which stored run a name means and whether new settings can continue it.
+//! Builds the run descriptions kept in the object store, from which another cluster can *adopt*
+//! (continue) a run. Also resolves names to stored runs, and checks whether new settings can
+//! continue one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +17,15 @@ use crate::records::Records;
 use crate::retention::{oldest_open, policy};
 use crate::{full_name, hub_tokens};
 
-/// Plain variables whose names end so are left out of a description, like secrets.
+/// Environment variables with these name suffixes are treated as secrets and left out of a
+/// description.
 const SECRET_SUFFIXES: [&str; 5] = ["ACCESS_KEY", "API_KEY", "PASSWORD", "SECRET", "SECRET_KEY"];
-/// These endings also occur in settings, such as `PAD_TOKEN`, so they count only with a long value.
+/// These suffixes also occur in ordinary settings such as `PAD_TOKEN`, so they indicate a secret
+/// only if the value is long.
 const AMBIGUOUS_SUFFIXES: [&str; 2] = ["KEY", "TOKEN"];
 const SECRET_CHARS_MIN: usize = 16;
 
-/// The settings of a job that determine its result, as JSON pointers. Data are compared by their digests.
+/// The job settings that determine the result, as JSON pointers. Datasets are compared by digest.
 const JOB_SETTINGS: [&str; 7] = [
     "/algorithm",
     "/seed",
@@ -31,7 +35,7 @@ const JOB_SETTINGS: [&str; 7] = [
     "/stop/max_steps",
     "/stop/max_epochs",
 ];
-/// The settings of a command that determine its result.
+/// The command settings that determine the result.
 const COMMAND_SETTINGS: [&str; 6] = [
     "/argv",
     "/environment",
@@ -44,7 +48,8 @@ const COMMAND_SETTINGS: [&str; 6] = [
 /// Variables that only affect the speed, and may differ on other hosts.
 const SPEED_VARIABLES: [&str; 2] = [COLD_VARIABLE, "OMP_NUM_THREADS"];
 
-/// Whether the store describes this workload. Apps, transforms and the cluster's own programs cannot run without their parent.
+/// Returns whether the store keeps a description of this workload. Apps, transforms and the
+/// cluster's internal programs have none, because they cannot run without their parent.
 pub fn is_described(spec: &Spec) -> bool {
     match spec {
         Spec::Job(_) => true,
@@ -56,13 +61,14 @@ pub fn is_described(spec: &Spec) -> bool {
     }
 }
 
-/// The name under which a run is described. Its full name depends on the other projects of its cluster.
+/// Returns the short name under which a run is stored. The full name would depend on the other
+/// projects in its cluster.
 pub fn stored_name(run: &Workload<Spec>) -> Name {
     let short = full_name::short(run.name.as_str(), run.project());
     short.parse().unwrap_or_else(|_| run.name.clone())
 }
 
-/// The description of a run, if it needs one.
+/// Returns the description of a run, or `None` if it needs none.
 pub fn describe(records: &Records, run: Workload<Spec>) -> Option<StoredRun> {
     let base = Base::of(records).filter(|_| is_described(&run.spec))?;
     let name = stored_name(&run);
@@ -111,7 +117,7 @@ pub fn describe(records: &Records, run: Workload<Spec>) -> Option<StoredRun> {
     })
 }
 
-/// Gives a specification another name.
+/// Sets the name in a workload spec.
 pub(crate) fn rename(spec: &mut Spec, name: &Name) {
     match spec {
         Spec::Job(job) => job.name = name.clone(),
@@ -120,7 +126,7 @@ pub(crate) fn rename(spec: &mut Spec, name: &Name) {
     }
 }
 
-/// Whether an adoption must copy all checkpoints, because the run keeps some for good.
+/// Returns whether an adoption must copy all checkpoints, because the run keeps some permanently.
 pub fn keeps_old_checkpoints(spec: &Spec) -> bool {
     let policy = policy(spec);
     policy.keep_best.is_some() || policy.keep_every_steps > 0
@@ -174,8 +180,8 @@ fn remove_request_secrets(request: &mut Value) {
     }
 }
 
-/// The runs that a name can mean, of stored runs with that name: the newest of each cluster and project, unless another
-/// cluster has continued it.
+/// Given the stored runs that share a name, returns those that the name can refer to: the newest
+/// per cluster and project, unless another cluster has continued it.
 pub fn candidates(mut runs: Vec<StoredRun>) -> Vec<StoredRun> {
     let continued: BTreeSet<String> =
         runs.iter().filter_map(|run| run.tags.get(ADOPTED_FROM_TAG).cloned()).collect();
@@ -185,7 +191,8 @@ pub fn candidates(mut runs: Vec<StoredRun>) -> Vec<StoredRun> {
     runs.retain(|run| seen.insert((run.cluster.clone(), run.project.clone())));
     runs.retain(|run| !continued.contains(run.id.as_str()));
 
-    // By adopting one run, a user has chosen it over the older ones. Another adoption of the same run is still a rival.
+    // By adopting one run, a user has chosen it over the older ones. Another adoption of the same
+    // run remains a candidate.
     let chosen = runs.first().and_then(|newest| newest.tags.get(ADOPTED_FROM_TAG)).cloned();
     if let Some(chosen) = chosen {
         let project = runs[0].project.clone();
@@ -196,7 +203,8 @@ pub fn candidates(mut runs: Vec<StoredRun>) -> Vec<StoredRun> {
     runs
 }
 
-/// The last run in the chain of adoptions that begins with the run `id`. `runs` are sorted newest first.
+/// Returns the last run in the chain of adoptions that begins with the run `id`. `runs` are sorted
+/// newest first.
 pub fn continuation(mut runs: Vec<StoredRun>, id: &Name) -> Option<StoredRun> {
     let mut last: Option<StoredRun> = None;
     loop {
@@ -210,13 +218,14 @@ pub fn continuation(mut runs: Vec<StoredRun>, id: &Name) -> Option<StoredRun> {
     }
 }
 
-/// Describes each changed setting that would make a continued run a mixture of two.
+/// Describes each changed setting that would make a continued run a mixture of two configurations.
 pub fn changed_settings(before: &Spec, now: &Spec) -> Vec<String> {
     let pointers: Vec<String> = match (before, now) {
         (Spec::Job(_), Spec::Job(job)) => job_settings(job),
         (Spec::Command(_), Spec::Command(_)) => COMMAND_SETTINGS.map(str::to_owned).into(),
         _ => return vec![format!("it was a {}, and is a {} now", before.kind(), now.kind())],
     };
+
     let without_secrets = |spec: &Spec| {
         let mut spec = spec.clone();
         remove_secrets(&mut spec);

@@ -1,4 +1,5 @@
-//! What a worker must know of the project for which it starts a task.
+//! Builds the `Tenant`: the project information that a worker needs to start a task for that
+//! project.
 
 use api::Name;
 use api::protocol::tenant::Tenant;
@@ -8,10 +9,12 @@ use crate::kinds::{Kind, team};
 use crate::records::Records;
 use crate::rights::{project_of, project_of_workload};
 
-/// For a workload that was deleted just now. No project has this name, so its task gets nothing.
+/// The placeholder project for a workload that was just deleted. No project has this name, so the
+/// task gets no access.
 const NOBODY: &str = "_none";
 
-/// `None` while roles are off. `url` gives that of the HTTP port.
+/// Returns a workload's tenant, or `None` while roles are disabled. `url` returns the URL of the
+/// HTTP port.
 pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> Option<Tenant> {
     if !are_on(records) {
         return None;
@@ -20,7 +23,7 @@ pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> O
     Some(Tenant { url: url(), ..of_project(records, project.as_deref().unwrap_or(NOBODY)) })
 }
 
-/// The same without a URL.
+/// Returns a project's tenant, without a URL.
 pub(crate) fn of_project(records: &Records, project: &str) -> Tenant {
     let mut tenant = Tenant {
         project: project.to_owned(),
@@ -30,12 +33,14 @@ pub(crate) fn of_project(records: &Records, project: &str) -> Tenant {
         removed_ms: removed::read(records, team::Project::NAME, project).map_or(0, |it| it.ms),
         ..Tenant::default()
     };
+
     for project in team::projects(records) {
         match project.id == tenant.project {
             true => tenant.folders = project.spec.folders,
             false => tenant.other_folders.extend(project.spec.folders),
         }
     }
+
     for (key, _) in records.live(team::Bucket::NAME, "") {
         match project_of(records, team::Bucket::NAME, &key.id).as_ref() == Some(&tenant.project) {
             true => tenant.buckets.push(key.id.clone()),

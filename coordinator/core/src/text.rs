@@ -1,14 +1,14 @@
-//! Pieces of the sentences in logs, records and refusals.
+//! Formatting helpers for messages in logs, records and refusals.
 
 pub(crate) use api::count;
 
-/// Longest text from a worker or rank that goes into a record, in bytes: it travels through the log and
-/// appears in every listing.
+/// The longest string from a worker or rank that is stored in a record, in bytes. Such strings pass
+/// through the Raft log and appear in every listing.
 const TEXT_BYTES_MAX: usize = 2 << 10;
-/// Names listed in a refusal.
+/// The most names that a refusal lists.
 const NAMES_SHOWN: usize = 10;
 
-/// Cuts a text from outside to what a record may hold.
+/// Truncates an external string to the length that a record can hold.
 pub(crate) fn clip(text: &str) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text.to_owned();
@@ -16,7 +16,7 @@ pub(crate) fn clip(text: &str) -> String {
     format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)])
 }
 
-/// A user's text in a message: its beginning, in one line and in backticks.
+/// Formats user input for a message: truncated, on one line and in backticks.
 pub(crate) fn quoted(text: &str) -> String {
     let start = &text[..text.floor_char_boundary(200)];
     let plain = |letter: char| {
@@ -26,13 +26,13 @@ pub(crate) fn quoted(text: &str) -> String {
     format!("`{}{more}`", start.chars().map(plain).collect::<String>())
 }
 
-/// The first names, and that there are more.
+/// Joins the first names with commas, and adds an ellipsis if there are more.
 pub(crate) fn list(names: &[&str]) -> String {
     let more = if names.len() > NAMES_SHOWN { ", …" } else { "" };
     format!("{}{more}", names[..names.len().min(NAMES_SHOWN)].join(", "))
 }
 
-/// The reason of a running job.
+/// Returns the status reason for a running job.
 pub(crate) fn trains_with(ranks: usize) -> String {
     format!("training with {}", count(ranks, "rank"))
 }

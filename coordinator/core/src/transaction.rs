@@ -1,7 +1,7 @@
-//! A transaction: a list of changes of records, with preconditions and a request id.
+//! Transactions: lists of record changes, with preconditions and a request id.
 //!
-//! Every entry of the Raft log is a transaction. The leader has made all decisions before, and a transaction
-//! never contains a secret.
+//! Every Raft log entry is a transaction. The leader makes all decisions before it proposes one,
+//! and a transaction never contains a secret.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -17,7 +17,8 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// First byte of an encoded transaction, and of a snapshot.
 pub const VERSION: u8 = 3;
-/// Version 2 has the same encoding. Its release refuses ours, because it would miss the archived records.
+/// Version 2 has the same encoding. The version was raised so that the older release, which would
+/// miss archived records, rejects our data.
 pub const VERSIONS_READ: RangeInclusive<u8> = 2..=VERSION;
 
 /// The key of a record.
@@ -30,7 +31,7 @@ pub struct RecordKey {
 }
 
 impl RecordKey {
-    /// The key of record `id` of `kind`.
+    /// Returns the key of the record with this `kind` and `id`.
     pub fn new(kind: impl Into<String>, id: impl Into<String>) -> Self {
         Self { kind: kind.into(), id: id.into() }
     }
@@ -48,7 +49,7 @@ impl fmt::Display for RecordKey {
     }
 }
 
-/// A condition for the transaction.
+/// A condition that must hold for a transaction to commit.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Precondition {
     /// There is no such record.
@@ -57,14 +58,14 @@ pub enum Precondition {
     VersionIs(RecordKey, u64),
 }
 
-/// One change of one record.
+/// A change to one record.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Write {
     /// Creates or replaces a record.
     Put {
         /// The record.
         key: RecordKey,
-        /// Its new content, as JSON. Empty: it is deleted, and leaves a tombstone.
+        /// The new content, as JSON. Empty content deletes the record and leaves a tombstone.
         json: Vec<u8>,
     },
     /// Deletes a record, if it exists.
@@ -72,7 +73,7 @@ pub enum Write {
         /// The record.
         key: RecordKey,
     },
-    /// Removes a record or a tombstone from Raft that the archive has. Nothing changes for readers.
+    /// Removes an already archived record or tombstone from Raft. Readers see no change.
     Evict {
         /// The record.
         key: RecordKey,
@@ -80,7 +81,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// Whether the record is gone afterwards.
+    /// Returns whether this write deletes the record.
     pub fn deletes(&self) -> bool {
         match self {
             Self::Put { json, .. } => json.is_empty(),
@@ -89,13 +90,13 @@ impl Write {
         }
     }
 
-    /// About its size in a transaction.
+    /// Returns the approximate encoded size, in bytes.
     pub fn bytes(&self) -> usize {
-        let json = if let Self::Put { json, .. } = self { json.len() } else { 0 };
-        self.key().kind.len() + self.key().id.len() + json
+        let json_bytes = if let Self::Put { json, .. } = self { json.len() } else { 0 };
+        self.key().kind.len() + self.key().id.len() + json_bytes
     }
 
-    /// The record that it changes.
+    /// Returns the key of the changed record.
     pub fn key(&self) -> &RecordKey {
         match self {
             Self::Put { key, .. } | Self::Delete { key } | Self::Evict { key } => key,
@@ -106,10 +107,10 @@ impl Write {
 /// Changes that are made together or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Transaction {
-    /// The id of the request. A second transaction with the same id changes nothing and has the result of the
-    /// first. Empty: the id is not remembered.
+    /// The request id. A second transaction with the same id changes nothing and gets the result of
+    /// the first. An empty id is not remembered.
     pub request_id: String,
-    /// The record that is the answer to the request.
+    /// The record to return in response to the request.
     pub subject: Option<RecordKey>,
     /// All conditions must hold.
     pub preconditions: Vec<Precondition>,
@@ -117,46 +118,47 @@ pub struct Transaction {
     pub writes: Vec<Write>,
 }
 
-/// Data that cannot be read.
+/// An error from decoding stored data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// There is no data.
     #[error("the {what} is empty")]
     Empty {
-        /// What was read.
+        /// The type of data being decoded.
         what: &'static str,
     },
-    /// It has another format.
+    /// The data has an unsupported format version.
     #[error("the {what} has format version {found}, expected {expected}: run a newer `cluster`")]
     Version {
-        /// What was read.
+        /// The type of data being decoded.
         what: &'static str,
-        /// Its version.
+        /// The version of the data.
         found: u8,
         /// The version that this binary can read.
         expected: u8,
     },
-    /// It is too large.
+    /// The data exceeds the size limit.
     #[error("the {what} has {found} bytes, expected at most {expected}")]
     TooLarge {
-        /// What was read.
+        /// The type of data being decoded.
         what: &'static str,
-        /// Its size.
+        /// The size of the data, in bytes.
         found: usize,
         /// The limit.
         expected: usize,
     },
-    /// It is damaged.
+    /// The data is corrupt.
     #[error("the {what} is damaged: {message}")]
     Malformed {
-        /// What was read.
+        /// The type of data being decoded.
         what: &'static str,
-        /// The error of the decoder.
+        /// The decoder's error message.
         message: String,
     },
 }
 
-/// The encoding. With the limit, a wrong length is an error and does not use much memory.
+/// Returns the bincode configuration. The size limit turns a corrupt length into an error instead
+/// of a huge allocation.
 pub(crate) const fn encoding() -> bincode::config::Configuration<
     bincode::config::LittleEndian,
     bincode::config::Varint,
@@ -165,7 +167,7 @@ pub(crate) const fn encoding() -> bincode::config::Configuration<
     bincode::config::standard().with_limit::<TRANSACTION_BYTES_MAX>()
 }
 
-/// Adds the encoded value to `bytes`.
+/// Appends the encoded value to `bytes`.
 pub(crate) fn encode_into<T: Encode>(value: &T, bytes: &mut Vec<u8>) {
     let encoded = bincode::encode_to_vec(value, encoding());
     bytes.extend(encoded.expect("strings, numbers and lists of them always encode into memory"));
@@ -183,7 +185,7 @@ pub(crate) fn decode_from<T: Decode<()>>(
     Ok(value)
 }
 
-/// Checks the first byte and moves past it.
+/// Checks the version byte and moves past it.
 pub(crate) fn expect_version(
     bytes: &mut &[u8],
     what: &'static str,
@@ -207,14 +209,14 @@ pub(crate) fn expect_end(bytes: &[u8], what: &'static str) -> Result<(), DecodeE
 }
 
 impl Transaction {
-    /// The transaction as bytes.
+    /// Encodes the transaction, prefixed with the format version.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![VERSION];
         encode_into(self, &mut bytes);
         bytes
     }
 
-    /// Reads what [`Transaction::encode`] wrote.
+    /// Decodes the output of [`Transaction::encode`].
     ///
     /// # Errors
     /// If the data is empty, too large, damaged or has another version.
@@ -224,6 +226,7 @@ impl Transaction {
             let (found, expected) = (bytes.len(), TRANSACTION_BYTES_MAX);
             return Err(DecodeError::TooLarge { what: WHAT, found, expected });
         }
+
         let mut rest = bytes;
         expect_version(&mut rest, WHAT, VERSIONS_READ)?;
         let transaction = decode_from(&mut rest, WHAT)?;
@@ -265,6 +268,7 @@ mod tests {
         for length in 0..bytes.len() {
             assert!(Transaction::decode(&bytes[..length]).is_err(), "accepted {length} bytes");
         }
+
         for index in 0..bytes.len() {
             for bit in 0..8 {
                 let mut damaged = bytes.clone();
@@ -273,6 +277,7 @@ mod tests {
                 let _ = Transaction::decode(&damaged);
             }
         }
+
         let mut longer = bytes.clone();
         longer.push(0);
         let error = Transaction::decode(&longer).expect_err("accepted a byte too many");
@@ -285,6 +290,7 @@ mod tests {
         let mut bytes = vec![VERSION, 0, 0, 253];
         bytes.extend((1u64 << 63).to_le_bytes());
         assert!(matches!(Transaction::decode(&bytes), Err(DecodeError::Malformed { .. })));
+
         let newer = Transaction::decode(&[9, 0, 0, 0]).expect_err("another version");
         assert!(newer.to_string().contains("format version 9, expected 3"), "{newer}");
         assert!(matches!(Transaction::decode(&[]), Err(DecodeError::Empty { .. })));

@@ -1,9 +1,10 @@
 //! Translates the snapshot and the log of release ffd6ef9 (folder format 1), and checks that records can be read.
 //!
-//! Each coordinator translates its own folder, and their snapshots are at different entries. Invariant: translating the
-//! records after entry `i` gives exactly the same records, versions included, as translating an earlier snapshot and
-//! applying the translated entries up to `i`. Therefore a new record depends only on the former records, and its
-//! version is the highest of theirs.
+//! Each coordinator translates its own folder, and their snapshots are at different log entries.
+//! Invariant: translating the records after entry `i` gives exactly the same records, versions
+//! included, as translating an earlier snapshot and applying the translated entries up to `i`. A
+//! translated record therefore depends only on legacy records, and takes the highest of their
+//! versions.
 //!
 //! Request ids are dropped: clients of that release cannot talk to this one, so they cannot repeat a request.
 
@@ -36,22 +37,23 @@ const FORMER_VERSION: u8 = 1;
 /// Stored data that this release cannot read.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    /// A transaction or a snapshot.
+    /// A transaction or snapshot cannot be decoded.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// A record.
+    /// A record cannot be parsed.
     #[error(transparent)]
     Record(#[from] RecordError),
 }
 
-/// Reads every record whose content the coordinator knows.
+/// Checks that every record whose schema the coordinator knows can be parsed.
 ///
 /// # Errors
-/// The first one that cannot be read.
+/// Fails on the first record that cannot be parsed.
 pub fn check(records: &Records) -> Result<(), RecordError> {
     fn all<T: DeserializeOwned>(records: &Records, kind: &str) -> Result<(), RecordError> {
         records.live(kind, "").try_for_each(|(key, _)| records.read::<T>(kind, &key.id).map(drop))
     }
+
     let (_, records) = &migrate(records)?;
     all::<JobRecord>(records, KIND_JOB)?;
     all::<ReplicasRecord>(records, KIND_REPLICAS)?;
@@ -62,11 +64,11 @@ pub fn check(records: &Records) -> Result<(), RecordError> {
     all::<DrainRecord>(records, KIND_DRAIN)
 }
 
-/// The records of ffd6ef9 after one entry of its log.
+/// The records in the format of release ffd6ef9, as of one log entry.
 #[derive(Clone, Debug, Default)]
 pub struct FormerRecords(Records);
 
-/// Records in the present format.
+/// Records in the current format.
 type Translated = BTreeMap<RecordKey, Versioned>;
 
 impl FormerRecords {
@@ -79,22 +81,26 @@ impl FormerRecords {
         let rest = &mut bytes;
         expect_version(rest, WHAT, FORMER_VERSION..=FORMER_VERSION)?;
         let (applied, count, segments): (u64, u64, u64) = decode_from(rest, WHAT)?;
+
         let mut records = Records::after(applied);
         for _ in 0..count {
             let (key, version) = decode_from(rest, WHAT)?;
             let json: Vec<u8> = decode_from(rest, WHAT)?;
             records.insert(key, Versioned { version, json: json.into() });
         }
-        // They decide whether a later entry is a repeated request, which changes nothing.
+
+        // The remembered request ids decide whether a later entry is a repeated request, which
+        // changes nothing.
         for _ in 0..segments {
             let segment: BTreeMap<String, Outcome> = decode_from(rest, WHAT)?;
             records.push_requests(segment.into_iter().map(|(id, was)| (id, (was, None))).collect());
         }
+
         expect_end(rest, WHAT)?;
         Ok(Self(records))
     }
 
-    /// All records in the present format.
+    /// Returns all records in the current format.
     ///
     /// # Errors
     /// If a record is damaged.
@@ -107,7 +113,7 @@ impl FormerRecords {
         Ok(records)
     }
 
-    /// Whether ffd6ef9 wrote this log entry.
+    /// Returns whether release ffd6ef9 wrote this log entry.
     pub fn wrote(entry: &[u8]) -> bool {
         entry.first() == Some(&FORMER_VERSION)
     }
@@ -136,7 +142,8 @@ impl FormerRecords {
     }
 }
 
-/// The former records whose translation may change with these writes. ffd6ef9 never deleted a job or a model.
+/// Returns the keys of the legacy records whose translation may change with these writes. Release
+/// ffd6ef9 never deleted a job or a model.
 fn affected(former: &Records, writes: &[Write]) -> Result<BTreeSet<RecordKey>, RecordError> {
     let mut keys: BTreeSet<RecordKey> = writes.iter().map(|write| write.key().clone()).collect();
     for RecordKey { kind, id } in writes.iter().map(Write::key) {
@@ -155,7 +162,7 @@ fn affected(former: &Records, writes: &[Write]) -> Result<BTreeSet<RecordKey>, R
     Ok(keys)
 }
 
-/// What becomes of the former records with these keys.
+/// Translates the legacy records with these keys.
 fn translate(former: &Records, keys: &BTreeSet<RecordKey>) -> Result<Translated, RecordError> {
     let mut translated = Translated::new();
     for key in keys {
@@ -189,7 +196,7 @@ fn put(
     Ok(())
 }
 
-/// The version of a record; 0 if there is none.
+/// Returns a record's version, or 0 if the record does not exist.
 fn version(former: &Records, kind: &str, name: &Name) -> u64 {
     former.get_live(kind, name.as_str()).map_or(0, |found| found.version)
 }
@@ -208,6 +215,7 @@ fn job(former: &Records, found: &Versioned, translated: &mut Translated) -> serd
             section.remove(key);
         }
     }
+
     let mut job = JobRecord::new(api::json::convert(&spec)?, status);
     for (name, value) in added_hyperparameters(&job.spec.algorithm) {
         job.spec.hyperparameters.insert(name.into(), value);
@@ -222,8 +230,8 @@ fn job(former: &Records, found: &Versioned, translated: &mut Translated) -> serd
     put(translated, KIND_NAME, format!("{KIND_JOB}/{}", job.name), found.version.max(model), &name)
 }
 
-/// The hyperparameters that `algorithm` did not have in release ffd6ef9, with the values that give the model of that
-/// release.
+/// Returns the hyperparameters that `algorithm` has gained since release ffd6ef9, with the values
+/// that reproduce that release's model.
 fn added_hyperparameters(algorithm: &str) -> Vec<(&'static str, Setting)> {
     match algorithm {
         "image-classification" => vec![("image_size", Setting::Integer(0))],
@@ -237,7 +245,7 @@ fn added_hyperparameters(algorithm: &str) -> Vec<(&'static str, Setting)> {
     }
 }
 
-/// A name had one model, which becomes its version 1.
+/// The legacy format had one model per name, which becomes version 1.
 fn model(found: &Versioned) -> serde_json::Result<ModelRecord> {
     let mut model: Map<String, Value> = serde_json::from_slice(&found.json)?;
     model.insert("version".into(), 1.into());
@@ -250,7 +258,7 @@ struct FormerEndpoint {
     status: Value,
 }
 
-/// An endpoint had one replica, and looked up its model at each start.
+/// A legacy endpoint had one replica, and looked up its model at each start.
 fn endpoint(
     former: &Records,
     found: &Versioned,
@@ -259,6 +267,7 @@ fn endpoint(
     let FormerEndpoint { mut spec, status } = serde_json::from_slice(&found.json)?;
     let address = Option::<SocketAddr>::deserialize(&status["address"])?;
     let mut status: JobStatus = api::json::convert(&status)?;
+
     spec.model = ModelId { version: Some(1), ..spec.model };
     let served = former.get_live(KIND_MODEL, spec.model.name.as_str());
     status.model = served.map(model).transpose()?.map(|model| model.fact);
@@ -267,11 +276,13 @@ fn endpoint(
     status.started_ms = address.map(|_| status.submitted_ms);
     status.ranks_most = 1;
 
-    // A job and an endpoint could have the same name, but ids must differ. No leader counts as far as a time.
+    // A job and an endpoint could share a name, but ids must differ. A timestamp is a safe suffix,
+    // because no leader's id counter gets that high.
     let name = spec.name.clone();
     let job = version(former, KIND_JOB, &name);
     let id = if job > 0 { name.numbered(status.submitted_ms) } else { name.clone() };
     let version = found.version.max(job).max(served.map_or(0, |model| model.version));
+
     let newest = NameRecord { newest: id.to_string(), versions: 0 };
     put(translated, KIND_NAME, format!("{KIND_ENDPOINT}/{name}"), version, &newest)?;
     let record = Workload::of(id, name, spec, status);

@@ -1,6 +1,8 @@
-//! Turns the steps before a cut into Parquet files and a checkpoint, and deletes them.
+//! Turns the journal steps before a *cut* (a flush boundary) into Parquet files and a checkpoint,
+//! and then deletes those steps.
 //!
-//! Each cut gets one checkpoint, which is written only if it is absent. So a leader that was replaced does no harm here.
+//! Each cut gets one checkpoint, which is written only if absent, so a deposed leader can do no
+//! harm here.
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -22,13 +24,14 @@ use crate::tail::Batch;
 
 /// Time from a write to its flush.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(10);
-/// The size of a part. The last one takes in new edits while it is less than a quarter of it.
+/// The target size of a checkpoint part. New edits are merged into the last part while it is below
+/// a quarter of this size.
 const PART_BYTES: usize = if cfg!(test) { 2 << 10 } else { 4 << 20 };
-/// The parts are written anew when they have this much more than twice their size of the last time.
+/// The parts are rewritten once they exceed twice their size at the last rewrite by this many
+/// bytes.
 const SLACK_BYTES: u64 = 4 * PART_BYTES as u64;
-/// Records that are read from the online store at once.
+/// The number of records read from the online store at a time.
 const PAGE: usize = 256;
 
 pub(crate) struct Flusher {
@@ -37,7 +40,7 @@ pub(crate) struct Flusher {
     pub(crate) objects: Objects,
     pub(crate) schema: watch::Receiver<Arc<Schema>>,
     pub(crate) progress: watch::Sender<Progress>,
-    /// The newest one.
+    /// The newest checkpoint.
     pub(crate) checkpoint: Checkpoint,
 }
 
@@ -50,6 +53,7 @@ impl Flusher {
                 self.cut().await?;
                 continue;
             };
+
             match self.flush(&batch).await {
                 Ok(checkpoint) => {
                     self.checkpoint = checkpoint;
@@ -69,13 +73,14 @@ impl Flusher {
         }
     }
 
-    /// Waits until a flush is due.
+    /// Waits until a flush is due, and has the writer add a cut.
     async fn cut(&self) -> Result<()> {
         let session = &self.session;
         while !lock(&session.tail).needs_cut() {
             session.has_written.notified().await;
         }
         let _ = timeout(INTERVAL, session.wants_flush.notified()).await;
+
         let (reply, done) = oneshot::channel();
         session.jobs.send(Job::Cut(reply)).await.map_err(|_| Error::replaced())?;
         done.await.map_err(|_| Error::replaced())
@@ -90,25 +95,27 @@ impl Flusher {
             written.map_err(|error| error.after("cannot write the offline store: "))?;
             self.progress.send_replace(Progress { flushed: position, problem: None });
         }
+
         let mut checkpoint = batch.checkpoint.clone();
-        let bytes = |parts: &[(String, u64)]| parts.iter().map(|(_, bytes)| bytes).sum::<u64>();
-        if bytes(&self.checkpoint.parts) > 2 * self.checkpoint.base_bytes + SLACK_BYTES {
+        let total_bytes = |parts: &[(String, u64)]| parts.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        if total_bytes(&self.checkpoint.parts) > 2 * self.checkpoint.base_bytes + SLACK_BYTES {
             checkpoint.parts = self.copy_all(position).await?;
-            checkpoint.base_bytes = bytes(&checkpoint.parts);
+            checkpoint.base_bytes = total_bytes(&checkpoint.parts);
         } else {
             checkpoint.parts = self.add_edits(batch).await?;
             checkpoint.base_bytes = self.checkpoint.base_bytes;
         }
+
         let key = self.journal.key(CHECKPOINTS, position);
         let is_ours = self.journal.store.put_if_absent(&key, encode(&checkpoint).into()).await?;
-        // Its name is also free if a later leader has written and deleted it.
+        // The key is also free if a later leader has written and then deleted this checkpoint.
         match is_ours && self.journal.newest().await? == position {
             true => Ok(checkpoint),
             false => Err(Error::replaced()),
         }
     }
 
-    /// The parts of the last checkpoint, and those with the edits of a batch.
+    /// Writes a batch's edits, and returns the last checkpoint's parts together with the new ones.
     async fn add_edits(&self, batch: &Arc<Batch>) -> Result<Vec<(String, u64)>> {
         let mut parts = Parts::new(&self.journal, batch.checkpoint.position);
         parts.written.clone_from(&self.checkpoint.parts);
@@ -117,6 +124,7 @@ impl Flusher {
             Some((key, _)) => self.journal.read(key).await?,
             None => Vec::new(),
         };
+
         let batch = Arc::clone(batch);
         let merge = move || {
             let mut last = BTreeMap::new();
@@ -129,7 +137,8 @@ impl Flusher {
         parts.finish().await
     }
 
-    /// Parts with all that the online store has. It may change meanwhile: the later steps are applied again anyway.
+    /// Writes the whole online store as new parts. Concurrent changes are harmless, because
+    /// recovery replays the later steps anyway.
     async fn copy_all(&self, position: u64) -> Result<Vec<(String, u64)>> {
         let (mut parts, mut cursor) = (Parts::new(&self.journal, position), None);
         loop {
@@ -141,6 +150,7 @@ impl Flusher {
                     false => parts.add((id, Some(pack(&entry)))).await?,
                 }
             }
+
             if !expired.is_empty() {
                 self.session.jobs.send(Job::Purge(expired)).await.map_err(|_| Error::replaced())?;
             }
@@ -151,12 +161,13 @@ impl Flusher {
         }
     }
 
-    /// Deletes what neither the checkpoint nor a later one needs.
+    /// Deletes the objects that neither the current checkpoint nor a later one needs.
     async fn collect_garbage(&self) -> Result<()> {
         let Checkpoint { position, parts, fences, .. } = &self.checkpoint;
         let mut needed: HashSet<String> = parts.iter().map(|(key, _)| key.clone()).collect();
         needed.extend(fences.iter().map(|fence| self.journal.key(STEPS, *fence)));
         needed.insert(self.journal.key(CHECKPOINTS, *position));
+
         let mut old = Vec::new();
         for folder in [CHECKPOINTS, STEPS, PARTS] {
             for (found, key) in self.journal.list(folder).await? {
@@ -169,7 +180,7 @@ impl Flusher {
     }
 }
 
-/// Writes edits in parts.
+/// Splits edits into checkpoint parts, and writes them to the store.
 struct Parts<'a> {
     journal: &'a Journal,
     position: u64,
@@ -184,7 +195,8 @@ impl<'a> Parts<'a> {
     }
 
     async fn add(&mut self, edit: Edit) -> Result<()> {
-        self.bytes += edit.0.len() + edit.1.as_ref().map_or(0, Vec::len);
+        let (id, entry) = &edit;
+        self.bytes += id.len() + entry.as_ref().map_or(0, Vec::len);
         self.edits.push(edit);
         if self.bytes >= PART_BYTES { self.write().await } else { Ok(()) }
     }

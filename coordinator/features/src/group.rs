@@ -1,4 +1,4 @@
-//! One group during a term: opens it, and opens it again after a failure.
+//! Keeps one feature group open during a leader's term, and reopens it after a failure.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,18 +19,19 @@ use crate::session::{LEASE, Progress, Session};
 use crate::tail::Tail;
 use crate::writer::{JOBS_MAX, Writer};
 
-/// Pause before a group is opened again. A leader that was replaced notices this meanwhile.
+/// The initial delay before a group is reopened. This gives a deposed leader time to notice that it
+/// was replaced.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// For clocks that differ in speed.
+/// Extra waiting time that allows for clock drift.
 const LEASE_MARGIN: Duration = Duration::from_millis(50);
 const READS_AT_ONCE: usize = 16;
 
-/// Absent: it is being opened.
+/// `None` while the group is being opened.
 type State = Option<Result<Arc<Session>>>;
 
 pub(crate) struct Group {
-    /// The newest one that a request has seen.
+    /// The newest schema that a request has seen.
     pub(crate) schema: watch::Sender<Arc<Schema>>,
     state: watch::Receiver<State>,
     stop: CancellationToken,
@@ -44,14 +45,14 @@ impl Group {
         Self { schema, state, stop }
     }
 
-    /// Waits while it is being opened.
+    /// Returns the group's session, waiting while the group is being opened.
     pub(crate) async fn session(&self) -> Result<Arc<Session>> {
         let mut state = self.state.clone();
         let found = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         found.filter(|_| !self.stop.is_cancelled()).unwrap_or_else(|| Err(Error::replaced()))
     }
 
-    /// Why a request takes too long.
+    /// Explains why a request timed out.
     pub(crate) fn delay(&self) -> String {
         match &*self.state.borrow() {
             Some(Ok(session)) => match &*api::lock(&session.problem) {
@@ -63,7 +64,7 @@ impl Group {
         }
     }
 
-    /// Returns when its task has ended.
+    /// Stops the group's background task, and waits for it to end.
     pub(crate) async fn close(&self) {
         self.stop.cancel();
         let mut state = self.state.clone();
@@ -90,9 +91,11 @@ async fn keep_open(
             }
             Err(error) => error,
         };
+
         let group = schema.borrow().title().to_owned();
         warn!(%error, %group, "cannot keep a feature group open");
         state.send_replace(Some(Err(error)));
+
         sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
         state.send_replace(None);
@@ -106,9 +109,11 @@ async fn open(
     let first = Arc::clone(&schema.borrow());
     let journal = Journal { store: options.store.clone(), folder: first.folder() };
     let (online, known) = Online::open(options, &first).await?;
+
     let newest = journal.newest().await?;
     let recovered = recover(&journal, newest, &online, known).await;
-    // The former leader may have deleted steps meanwhile, and the fence may stand in the place of one.
+    // The previous leader may have deleted steps in the meantime, so the fence could be at a
+    // deleted step's position.
     if journal.newest().await? != newest {
         return Err(Error::replaced());
     }
@@ -117,21 +122,23 @@ async fn open(
 
     let had_leader = options.has_peers && tail.position > 1;
     let begins = Instant::now() + if had_leader { LEASE + LEASE_MARGIN } else { Duration::ZERO };
-    let (jobs, failures) = (mpsc::channel(JOBS_MAX), mpsc::channel(1));
+    let (job_sender, job_receiver) = mpsc::channel(JOBS_MAX);
+    let (failure_sender, failure_receiver) = mpsc::channel(1);
     let confirmed = watch::Sender::new(fenced);
     let progress = watch::Sender::new(Progress { flushed: checkpoint.position, problem: None });
     let session = Arc::new(Session {
         online,
         tail: Mutex::new(tail),
-        jobs: jobs.0,
+        jobs: job_sender,
         confirmed: options.has_peers.then(|| confirmed.subscribe()),
         progress: progress.subscribe(),
         problem: Mutex::default(),
-        failures: failures.0,
+        failures: failure_sender,
         wants_lease: Notify::new(),
         wants_flush: Notify::new(),
         has_written: Notify::new(),
     });
+
     let flusher = Flusher {
         session: Arc::clone(&session),
         journal: journal.clone(),
@@ -140,11 +147,11 @@ async fn open(
         progress,
         checkpoint,
     };
-    Ok((Writer { session, journal, jobs: jobs.1, confirmed, begins }, flusher, failures.1))
+    Ok((Writer { session, journal, jobs: job_receiver, confirmed, begins }, flusher, failure_receiver))
 }
 
-/// Brings the online store from the position `known` to the end of the journal, and adds a fence there. Also returns a time
-/// before the fence.
+/// Replays the journal into the online store from `online_position` to the end, and appends a fence
+/// that blocks the previous leader's writes. The returned instant precedes the fence.
 async fn recover(
     journal: &Journal,
     newest: u64,
@@ -156,6 +163,7 @@ async fn recover(
         _ => journal.read(journal.key(CHECKPOINTS, newest)).await?,
     };
     let last = journal.list(STEPS).await?.last().map_or(0, |(position, _)| *position).max(newest);
+
     if !(newest.max(1)..=last).contains(&known) {
         online.clear().await?;
         for (key, _) in &checkpoint.parts {
@@ -164,13 +172,15 @@ async fn recover(
         known = newest;
         online.apply(Vec::new(), known).await?;
     }
+
     let mut tail = Tail::after(&checkpoint);
-    // By their numbers and not by the listing, so that a missing one is an error.
+    // Read the steps by number rather than from the listing, so that a missing step is an error.
     let read = |position: u64| journal.read::<Step>(journal.key(STEPS, position));
     let mut steps = stream::iter(newest + 1..=last).map(read).buffered(READS_AT_ONCE).boxed();
     while let Some(step) = steps.try_next().await? {
         replay(&mut tail, step, online, known).await?;
     }
+
     loop {
         let (key, began) = (journal.key(STEPS, tail.position + 1), Instant::now());
         if journal.store.put_if_absent(&key, encode(&Step::Fence).into()).await? {

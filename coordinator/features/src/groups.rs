@@ -1,4 +1,4 @@
-//! All groups during one term of a leader.
+//! Serves requests for all feature groups during one leader term.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -25,20 +25,22 @@ use crate::options::Options;
 use crate::schema::Schema;
 use crate::values::shown;
 
-/// Longest time for a request. It is shorter than that for a forwarded call, so that the reason arrives.
+/// The request timeout. It is shorter than the timeout for forwarded calls, so that the reason
+/// reaches the client.
 const ANSWER_WAIT: Duration = Duration::from_secs(8);
 
-/// The feature groups of one term. Without groups, it does nothing.
+/// The feature groups of one leader term. No background work runs while there are no groups.
 pub struct Groups {
     options: Arc<Options>,
     records: Box<dyn Fn() -> Arc<Records> + Send + Sync>,
     over: CancellationToken,
-    /// By their names.
+    /// The open groups, by name.
     open: Mutex<HashMap<String, Arc<Group>>>,
 }
 
 impl Groups {
-    /// `records` gives the leader's newest ones. All work ends with `over`.
+    /// `records` returns the leader's latest records. All work stops when `term_ended` is
+    /// cancelled.
     pub fn new(
         options: Arc<Options>,
         records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
@@ -47,27 +49,32 @@ impl Groups {
         Self { options, records: Box::new(records), over, open: Mutex::default() }
     }
 
-    /// Begins to load all groups, and to flush what the former leader has left. Otherwise the first request does it.
+    /// Starts loading all groups and flushing what the previous leader left. Otherwise each group
+    /// is loaded on its first request.
     pub fn open_all(&self) {
         for (key, _) in (self.records)().live(FeatureGroup::NAME, "") {
-            // Requests get its error.
+            // Later requests report any error.
             let _ = self.find(&key.id, false);
         }
     }
 
-    /// A group that is being deleted, or one that is not.
+    /// Returns a group and its schema, opening the group if needed. The group is found only if its
+    /// deletion state equals `is_deleted`.
     fn find(&self, title: &str, is_deleted: bool) -> Result<(Arc<Group>, Arc<Schema>)> {
         let missing = || Error::NotFound(format!("no feature group {}", shown(&json!(title))));
         let name = name_of(title);
-        // Before the records are read, so that no request opens a group that was just erased.
+
+        // Lock before reading the records, so that no request opens a group that was just erased.
         let mut open = lock(&self.open);
         let records = (self.records)();
         let found = records.get_live(FeatureGroup::NAME, name.as_str()).ok_or_else(missing)?;
+
         let known = open.get(name.as_str()).map(|it| (Arc::clone(it), it.schema.borrow().clone()));
         let fits = |schema: &Schema| (schema.group.desired == Desired::Deleted) == is_deleted;
         if let Some((group, schema)) = known.clone().filter(|(_, it)| it.version == found.version) {
             return fits(&schema).then_some((group, schema)).ok_or_else(missing);
         }
+
         let record = serde_json::from_slice(&found.json).map_err(|error| {
             Error::Broken(format!("the record of feature group `{name}` cannot be read: {error}"))
         })?;
@@ -79,12 +86,13 @@ impl Groups {
             }
             None => Arc::new(Group::start(self.options.clone(), schema, self.over.child_token())),
         };
+
         open.insert(name.to_string(), Arc::clone(&group));
         let schema = group.schema.borrow().clone();
         Ok((group, schema))
     }
 
-    /// The answer to a request, as JSON.
+    /// Handles a request, and returns the response as JSON.
     ///
     /// # Errors
     /// See [`Error`].
@@ -93,15 +101,18 @@ impl Groups {
         let late = |_| Err(Error::Unavailable(group.delay()));
         let answered = timeout(ANSWER_WAIT, answer(&group, schema, request)).await;
         answered.unwrap_or_else(late).map_err(|error| match error {
-            Error::Invalid(_) | Error::NotFound(_) | Error::Conflict(_) => error,
+            Error::Invalid(_) | Error::NotFound(_) | Error::Conflict(_) | Error::InRow { .. } => {
+                error
+            }
             _ => error.after(&format!("feature group `{title}`: ")),
         })
     }
 
-    /// Of a group that is being deleted: writes the last rows to the offline store, and deletes everything else.
+    /// Erases a group that is being deleted: writes its last rows to the offline store, and deletes
+    /// everything else.
     ///
     /// # Errors
-    /// If the store or Valkey fail. It can be repeated.
+    /// Fails if the object store or Valkey fails. The call is safe to retry.
     pub async fn erase(&self, name: &str) -> Result<()> {
         let (store, records) = (&self.options.store, (self.records)());
         let found = records.get_live(FeatureGroup::NAME, name);
@@ -110,7 +121,8 @@ impl Groups {
         let Some(schema) = schema.filter(|it| it.group.desired == Desired::Deleted) else {
             return Ok(());
         };
-        // What is left of a journal that was partly deleted must not be flushed.
+
+        // The remains of a partly deleted journal must not be flushed.
         let (folder, mark) = (schema.folder(), format!("{}/erased", schema.folder()));
         match store.size(&mark).await {
             Err(StoreError::NotFound { .. }) => match self.flush_last(name).await {
@@ -119,10 +131,12 @@ impl Groups {
             },
             found => drop(found?),
         }
+
         let group = lock(&self.open).remove(name);
         if let Some(group) = group {
             group.close().await;
         }
+
         store.put(&mark, "\n".into()).await?;
         Online::erase(&self.options, &schema).await?;
         store.delete_below(&folder, |key| key == mark).await?;
@@ -139,7 +153,8 @@ impl Groups {
     }
 }
 
-/// Reads a request. Not generic, so that it is compiled at the level of this crate.
+/// Parses a request. The function is not generic, so that it is compiled with this crate's
+/// optimization level.
 ///
 /// # Errors
 /// If the JSON is not a request.
@@ -155,6 +170,7 @@ async fn answer(group: &Group, schema: Arc<Schema>, request: Request) -> Result<
                 let text = format!("found {} ids, expected at most {READ_IDS_MAX}", ids.len());
                 return Err(Error::Invalid(text));
             }
+
             features.iter().try_for_each(|name| schema.feature(name).map(drop))?;
             let ids: Result<_> = ids.into_iter().map(|id| schema.id(Value::String(id))).collect();
             let ids = ids?;

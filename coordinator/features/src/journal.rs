@@ -1,6 +1,7 @@
-//! The objects of a group in the store: their keys and their bytes.
+//! A feature group's journal in the object store: object keys, types and encoding.
 //!
-//! An object has its format, a checksum, and its content in bincode. So a change of a type here needs a new format.
+//! Each object holds a format version, a checksum, and bincode content. Changing a type here
+//! therefore needs a new format version.
 
 use std::collections::HashSet;
 
@@ -11,24 +12,25 @@ use store::{Store, with_retries};
 
 use crate::error::{Error, Result, compute};
 
-/// The first bytes of an object. The last one is its format.
+/// The first bytes of every object. The last byte is the format version.
 const MAGIC: &[u8] = b"CFEA\x01";
-/// Larger objects are read on a thread of their own.
+/// Larger objects are decoded on a separate thread.
 const SHORT_BYTES: usize = 64 << 10;
 
-/// The folders of a group. The name of each object in them begins with a position in the journal.
+/// A group's subfolders. The name of each object in them begins with a journal position.
 pub(crate) const STEPS: &str = "steps";
 pub(crate) const CHECKPOINTS: &str = "checkpoints";
 pub(crate) const PARTS: &str = "parts";
 
-/// A record.
+/// The stored feature values for one id.
 #[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub(crate) struct Entry {
     pub(crate) event_ns: i128,
     pub(crate) expires_ms: Option<i64>,
-    /// It has only the id and the event time, and keeps older events out.
+    /// Whether this is a tombstone, which holds only the id and event time, and blocks older
+    /// events.
     pub(crate) is_deleted: bool,
-    /// An object of JSON.
+    /// The values, as a JSON object.
     pub(crate) values: String,
 }
 
@@ -46,7 +48,7 @@ pub(crate) fn damaged(error: serde_json::Error) -> Error {
     Error::Broken(format!("a record is damaged: {error}"))
 }
 
-/// What the online store does with a record.
+/// The effect of a write on the online store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Effect {
     Keep,
@@ -54,40 +56,41 @@ pub(crate) enum Effect {
     Remove,
 }
 
-/// A write, as the leader has decided it.
+/// A write to one record, with the effect that the leader decided on.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct Change {
     pub(crate) id: String,
     pub(crate) entry: Entry,
     pub(crate) effect: Effect,
-    /// When it came, if it is a row of the offline store.
+    /// When the write arrived. `None` if it adds no row to the offline store.
     pub(crate) offline_us: Option<i64>,
 }
 
 impl Change {
-    /// What the online store has after it, unless its effect is [`Effect::Keep`].
+    /// Returns the online record after this change. The result does not apply if the effect is
+    /// [`OnlineEffect::Keep`].
     pub(crate) fn online(&self) -> Option<&Entry> {
         (self.effect == Effect::Set).then_some(&self.entry)
     }
 }
 
-/// An id, and its new [`Entry`] as [`pack`] gives it. Absent: it is removed.
+/// An id and its new [`FeatureRecord`], encoded by [`to_bincode`]. `None` removes the record.
 pub(crate) type Edit = (String, Option<Vec<u8>>);
 
-/// What changes do to the online store: the last one of each id, in the order of the ids.
+/// Returns the online store edits for `changes`: the last one per id, sorted by id.
 pub(crate) fn edits(changes: &[Change]) -> Vec<Edit> {
     let mut seen = HashSet::new();
     let last = changes.iter().rev().filter(|it| it.effect != Effect::Keep && seen.insert(&it.id));
     let edit = |it: &Change| (it.id.clone(), it.online().map(pack));
     let mut edits = Vec::from_iter(last.map(edit));
-    edits.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+    edits.sort_unstable_by(|(left_id, _), (right_id, _)| left_id.cmp(right_id));
     edits
 }
 
-/// A digest of a request that has a key.
+/// The digest of a request that has an idempotency key.
 pub(crate) type Key = [u8; 16];
 
-/// The answer to a request that may come again.
+/// The remembered response to a request that may be retried.
 #[derive(Clone, Copy, Debug, Encode, Decode)]
 pub(crate) struct Receipt {
     pub(crate) key: Key,
@@ -95,10 +98,11 @@ pub(crate) struct Receipt {
     pub(crate) historic: u64,
 }
 
-/// An object of the journal.
+/// One numbered object in the journal.
 #[derive(Debug, Encode, Decode)]
 pub(crate) enum Step {
-    /// A leader begins. It is never deleted, because the former leader may try to write here at any time.
+    /// Marks the start of a new leader. A fence is never deleted, because the previous leader may
+    /// try to write to its position at any time.
     Fence,
     /// The changes since the last cut go to the offline store, with this `write_time`.
     Cut {
@@ -110,14 +114,15 @@ pub(crate) enum Step {
     },
 }
 
-/// What the steps up to a cut have left.
+/// The state that results from all steps up to a cut.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct Checkpoint {
-    /// That of the cut.
+    /// The cut's journal position.
     pub(crate) position: u64,
-    /// The keys and sizes of lists of [`Edit`]s. In this order, and with the later steps, they give the online store.
+    /// The keys and sizes of objects that each hold a list of [`OnlineEdit`]s. Applying them in
+    /// order, followed by the later steps, rebuilds the online store.
     pub(crate) parts: Vec<(String, u64)>,
-    /// Their size when they were last written anew.
+    /// The total size of the parts when they were last rewritten.
     pub(crate) base_bytes: u64,
     pub(crate) receipts: Vec<Receipt>,
     pub(crate) fences: Vec<u64>,
@@ -132,7 +137,8 @@ pub(crate) fn unpack<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
     Some(bincode::decode_from_slice(bytes, standard()).ok()?.0)
 }
 
-/// The bytes of an object. No other object has the same, so a writer whose answer was lost recognises its own.
+/// Encodes a journal object. A nonce makes the bytes unique, so a writer whose response was lost
+/// can recognise its own object.
 pub(crate) fn encode(content: &impl Encode) -> Vec<u8> {
     const HEAD: usize = MAGIC.len() + blake3::OUT_LEN;
     let mut bytes = pack(&([0_u8; HEAD], store::nonce(), content));
@@ -147,7 +153,7 @@ fn decode<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
     unpack::<(String, T)>(Some(content).filter(|_| is_sound)?).map(|(_, content)| content)
 }
 
-/// The folder of one group.
+/// One group's folder in the object store.
 #[derive(Clone)]
 pub(crate) struct Journal {
     pub(crate) store: Store,
@@ -159,7 +165,7 @@ impl Journal {
         format!("{}/{folder}/{position:016}", self.folder)
     }
 
-    /// The positions and keys in a folder, in order.
+    /// Returns the positions and keys in a subfolder, in order.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(u64, String)>> {
         let folder = format!("{}/{folder}", self.folder);
         let found = with_retries(|| self.store.list(&folder)).await?;
@@ -167,7 +173,7 @@ impl Journal {
         Ok(found.into_iter().filter_map(|it| Some((position(&it.key)?, it.key))).collect())
     }
 
-    /// The position of the newest checkpoint, or 0.
+    /// Returns the position of the newest checkpoint, or 0 if there is none.
     pub(crate) async fn newest(&self) -> Result<u64> {
         Ok(self.list(CHECKPOINTS).await?.last().map_or(0, |(position, _)| *position))
     }

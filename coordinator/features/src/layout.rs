@@ -1,4 +1,4 @@
-//! Reads and writes the JSON of whole records, without a map for each of them.
+//! Converts feature records to and from JSON without allocating a map for each record.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 /// The values of a record, in the order of the group's features.
 pub(crate) type Row = Vec<Option<Value>>;
 
-/// The features of a group, in the order of their names.
+/// A group's features, sorted by name.
 #[derive(Debug)]
 pub(crate) struct Layout(Vec<Field>);
 
@@ -44,14 +44,14 @@ impl Layout {
         vec![None; self.0.len()]
     }
 
-    /// The inner error is a name that is no feature.
+    /// Parses a JSON object into a row. The inner error is the first key that is not a feature.
     pub(crate) fn parse(&self, json: &str) -> serde_json::Result<Result<Row, String>> {
         let mut reader = serde_json::Deserializer::from_str(json);
         let row = reader.deserialize_map(self)?;
         reader.end().map(|()| row)
     }
 
-    /// The same text that a map of these values gives.
+    /// Serializes a row to the same JSON that a map of its values would produce.
     pub(crate) fn text(&self, row: &Row) -> String {
         let mut text = Vec::with_capacity(32 * row.iter().flatten().count());
         text.push(b'{');
@@ -63,6 +63,7 @@ impl Layout {
             text.extend_from_slice(field.key.as_bytes());
             serde_json::to_writer(&mut text, value).expect("writing to memory cannot fail");
         }
+
         text.push(b'}');
         String::from_utf8(text).expect("JSON is UTF-8")
     }
@@ -81,7 +82,7 @@ impl<'de> Visitor<'de> for &Layout {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let (mut row, mut unknown, mut usual) = (self.empty_row(), None, self.0.iter());
         while let Some((Name(name), value)) = map.next_entry::<Name<'_>, Value>()? {
-            // Stored records and those of a load are sorted.
+            // Stored and bulk-loaded records have sorted keys, so try the next field first.
             let guess = usual.next().filter(|field| field.name == name).map(|field| field.place);
             match guess.or_else(|| self.place(&name)) {
                 Some(place) => row[place] = Some(value),
@@ -103,11 +104,13 @@ mod tests {
         let features =
             ["b", "é", "a \"\n", "B", "a"].map(|it| Feature::new(it, FeatureType::Float));
         let layout = Layout::new(&features);
+
         for json in ["{}", r#"{ "\u00e9": 1.50, "b": 1, "a \"\n": [""], "B": null, "b": -0.0 }"#] {
             let row = layout.parse(json).expect("JSON").expect("features");
             let map: Values = serde_json::from_str(json).expect("JSON");
             assert_eq!(layout.text(&row), Value::Object(map).to_string());
         }
+
         assert_eq!(layout.parse(r#"{"a":1,"c":2,"d":3}"#).expect("JSON"), Err("c".to_owned()));
         assert!(layout.parse("[]").is_err() && layout.parse("{}}").is_err());
     }

@@ -1,14 +1,17 @@
-//! The values of feature groups. They never enter Raft, and only the leader works with them.
+//! The feature store: the values in feature groups. Values never enter Raft, and only the leader
+//! handles them.
 //!
-//! Each group has a *journal* in the object store: numbered steps, each written only if its number is free. The leader
-//! writes all requests that wait as one step, applies it to the online store, and then acknowledges them (`writer.rs`). A
-//! new leader reads the steps and adds a *fence*, against which the next write of the former leader fails (`group.rs`).
+//! Each group has a *journal* in the object store: numbered steps, each written only if its number
+//! is free. The leader writes all pending requests as one step, applies it to the online store, and
+//! then acknowledges them (`writer.rs`). A new leader reads the steps and appends a *fence*, which
+//! makes the previous leader's next write fail (`group.rs`).
 //!
-//! From time to time the leader adds a *cut*. The rows before it become Parquet files that are named after it, so whoever
-//! repeats this writes the same files. Then a *checkpoint* replaces these steps (`flusher.rs`).
+//! The leader periodically appends a *cut*. The rows before a cut become Parquet files named after
+//! it, so repeating a flush writes the same files. A *checkpoint* then replaces those steps
+//! (`flusher.rs`).
 //!
-//! The online store, SQLite or Valkey, is only a copy: the checkpoint and the journal give it again.
-//! Reads hold a lease of one second, so a former leader soon stops answering them.
+//! The online store (SQLite or Valkey) is only a copy, and can be rebuilt from the checkpoint and
+//! the journal. Reads need a one-second lease, so a deposed leader soon stops serving them.
 
 #![forbid(unsafe_code)]
 

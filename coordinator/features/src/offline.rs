@@ -1,6 +1,6 @@
 //! The offline store: Parquet files in SageMaker's layout, one for each hour of events in a batch.
 //!
-//! Their names and rows follow from the journal alone, so writing them again adds no row.
+//! File names and rows depend only on the journal, so repeating a write adds no rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,18 +25,20 @@ use crate::tail::Batch;
 use crate::values::NANOS;
 
 const FILES_AT_ONCE: usize = 4;
-/// The values in a group of rows, which is in memory as a whole.
+/// The number of cells per Parquet row group. A whole row group is held in memory.
 const GROUP_CELLS: usize = 1 << 20;
 
-/// Writes the rows of a batch.
+/// Writes a batch's rows to the offline store.
 pub(crate) async fn write(objects: &Objects, schema: Arc<Schema>, batch: Arc<Batch>) -> Result<()> {
     let Some(folder) = schema.group.status.offline_uri.clone() else { return Ok(()) };
+
     let mut hours = BTreeMap::<i128, Vec<usize>>::new();
     for (place, change) in batch.changes.iter().enumerate() {
         if change.offline_us.is_some() {
             hours.entry(change.entry.event_ns.div_euclid(3_600 * NANOS)).or_default().push(place);
         }
     }
+
     let objects = objects.clone();
     let write_hour = move |rows: Vec<usize>| {
         let (objects, folder) = (objects.clone(), folder.clone());
@@ -48,13 +50,14 @@ pub(crate) async fn write(objects: &Objects, schema: Arc<Schema>, batch: Arc<Bat
             objects.put(&uri, None, content).await.map_err(Error::from)
         }
     };
+
     let hours: Vec<Vec<usize>> = hours.into_values().collect();
     stream::iter(hours).map(write_hour).buffer_unordered(FILES_AT_ONCE).try_collect().await
 }
 
 fn name(batch: &Batch, rows: &[usize]) -> String {
     let latest = rows.iter().map(|row| batch.changes[*row].entry.event_ns).max().unwrap_or(0);
-    // Event times were checked.
+    // Event times were validated on write.
     let latest = Timestamp::from_second(latest.div_euclid(NANOS) as i64).unwrap_or_default();
     let start = latest.strftime("year=%Y/month=%m/day=%d/hour=%H/%Y%m%dT%H%M%SZ");
     format!("{start}_{:016}.parquet", batch.checkpoint.position)
@@ -71,12 +74,13 @@ fn file(schema: &Schema, batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> {
     let properties = WriterProperties::builder().set_compression(Compression::SNAPPY).build();
     let mut bytes = Vec::new();
     let mut writer = SerializedFileWriter::new(&mut bytes, layout(features)?, properties.into())?;
+
     let width = features.len() + OFFLINE_COLUMNS.len();
     for rows in rows.chunks(GROUP_CELLS / width) {
         let mut columns: Vec<Column> = (0..width).map(|_| Column::default()).collect();
         for change in rows.iter().map(|row| &batch.changes[*row]) {
             let row = schema.layout.parse(&change.entry.values).map_err(damaged)?;
-            // If it has an unknown feature, a later leader has written it.
+            // A record with an unknown feature was written by a later leader.
             let own = row.map_err(|_| Error::replaced())?.into_iter();
             let added: [Value; 3] =
                 [batch.time_us.into(), change.offline_us.into(), change.entry.is_deleted.into()];
@@ -84,6 +88,7 @@ fn file(schema: &Schema, batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> {
                 column.add(value);
             }
         }
+
         let mut group = writer.next_row_group()?;
         for (place, column) in columns.into_iter().enumerate() {
             let Some(mut target) = group.next_column()? else { break };
@@ -93,6 +98,7 @@ fn file(schema: &Schema, batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> {
         }
         group.close()?;
     }
+
     writer.close()?;
     Ok(bytes)
 }
@@ -102,6 +108,7 @@ fn layout(features: &[Feature]) -> Result<Arc<Type>, ParquetError> {
         let column = Type::primitive_type_builder(name, physical).with_logical_type(logical);
         column.with_repetition(Repetition::OPTIONAL).build().map(Arc::new)
     };
+
     let mut columns = Vec::new();
     for Feature { name, kind, collection, .. } in features {
         let (physical, logical) = match kind {
@@ -113,22 +120,25 @@ fn layout(features: &[Feature]) -> Result<Arc<Type>, ParquetError> {
             columns.push(single(name, physical, logical)?);
             continue;
         }
+
         let elements = Type::group_type_builder("list").with_repetition(Repetition::REPEATED);
         let elements = elements.with_fields(vec![single("element", physical, logical)?]).build()?;
         let list = Type::group_type_builder(name).with_repetition(Repetition::OPTIONAL);
         let list = list.with_logical_type(Some(LogicalType::List));
         columns.push(Arc::new(list.with_fields(vec![Arc::new(elements)]).build()?));
     }
+
     let [written, invoked, is_deleted] = OFFLINE_COLUMNS;
     for name in [written, invoked] {
         let time = LogicalType::timestamp(false, TimeUnit::MICROS);
         columns.push(single(name, Physical::INT64, Some(time))?);
     }
     columns.push(single(is_deleted, Physical::BOOLEAN, None)?);
+
     Type::group_type_builder("schema").with_fields(columns).build().map(Arc::new)
 }
 
-/// The values of a column, and Parquet's levels, which say where they belong.
+/// A column's values, with their Parquet definition and repetition levels.
 #[derive(Default)]
 struct Column {
     values: Vec<Value>,
@@ -157,7 +167,8 @@ impl Column {
         self.repetitions.push(repetition);
     }
 
-    /// A value of another type would be left out, and the writer refuses too few values.
+    /// Writes the column. A value of the wrong type would be skipped, and the writer would then
+    /// fail because it has too few values.
     fn write(self, target: &mut ColumnWriter<'_>, is_list: bool) -> Result<usize, ParquetError> {
         let (defined, repeated) = (Some(&*self.definitions), is_list.then_some(&*self.repetitions));
         let values = self.values.iter();

@@ -1,4 +1,5 @@
-//! The online store of one group: a map from ids to records. It is only a copy, so after any error it is opened again.
+//! One feature group's online store: a map from ids to records. The store is only a copy of the
+//! journal, so it is reopened after any error.
 
 mod embedded;
 mod resp;
@@ -12,7 +13,7 @@ use crate::journal::{Edit, Entry, unpack};
 use crate::options::Options;
 use crate::schema::Schema;
 
-/// Some records with their ids, and where the next page begins.
+/// Records with their ids, and the cursor for the next page.
 type Page<T> = (Vec<(String, T)>, Option<String>);
 
 pub(crate) enum Online {
@@ -25,7 +26,8 @@ fn server<'a>(options: &'a Options, schema: &Schema) -> Option<&'a ValkeyAddress
 }
 
 impl Online {
-    /// Also returns the position in the journal that it has reached. With 0, it must be cleared.
+    /// Opens the store, and also returns the journal position that it has reached. If that is 0,
+    /// the caller must clear the store.
     pub(crate) async fn open(options: &Options, schema: &Schema) -> Result<(Self, u64)> {
         let Some(address) = server(options, schema) else {
             return Ok((Self::Embedded(Embedded::create(options.folder.clone()).await?), 0));
@@ -42,7 +44,7 @@ impl Online {
         }
     }
 
-    /// Empties one that was just opened.
+    /// Empties a store that was just opened.
     pub(crate) async fn clear(&self) -> Result<()> {
         match self {
             Self::Embedded(_) => Ok(()),
@@ -50,7 +52,7 @@ impl Online {
         }
     }
 
-    /// Makes all edits at once. Then it has reached `position`.
+    /// Applies all edits atomically, and advances the store to `position`.
     pub(crate) async fn apply(&self, edits: Vec<Edit>, position: u64) -> Result<()> {
         match self {
             Self::Embedded(_) if edits.is_empty() => Ok(()),
@@ -67,7 +69,8 @@ impl Online {
         found.iter().map(|bytes| bytes.as_deref().map(entry).transpose()).collect()
     }
 
-    /// All pages together have every record that is there all the time.
+    /// Returns one page of records. A full scan includes every record that exists throughout the
+    /// scan.
     pub(crate) async fn scan(&self, cursor: Option<String>, limit: usize) -> Result<Page<Entry>> {
         let (found, cursor) = match self {
             Self::Embedded(embedded) => embedded.scan(cursor, limit).await?,
@@ -82,5 +85,5 @@ fn entry(bytes: &[u8]) -> Result<Entry> {
     unpack(bytes).ok_or_else(|| Error::Lost("a record in the online store is damaged".into()))
 }
 
-/// Steps with more records are computed on a thread of their own.
+/// Work on more records than this runs on a separate thread.
 pub(crate) const SHORT_RECORDS: usize = 32;

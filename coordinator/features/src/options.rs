@@ -1,4 +1,4 @@
-//! Where a coordinator keeps features.
+//! Configuration of the feature store.
 
 use std::path::PathBuf;
 
@@ -7,16 +7,16 @@ use store::objects::Objects;
 
 use crate::online::ValkeyAddress;
 
-/// Where a coordinator keeps features.
+/// The locations in which a coordinator stores features.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// For journals and checkpoints.
+    /// Holds the journals and checkpoints.
     pub store: Store,
-    /// For the offline store.
+    /// Holds the offline store.
     pub objects: Objects,
-    /// A folder of this host, for the embedded online store.
+    /// A local folder for the embedded online store.
     pub folder: PathBuf,
-    /// A server that is the online store instead.
+    /// A Valkey server to use instead of the embedded online store.
     pub valkey: Option<ValkeyAddress>,
     /// Whether another coordinator can lead.
     pub has_peers: bool,

@@ -1,4 +1,4 @@
-//! What a write does to a record: SageMaker's rules. Nothing here does input or output.
+//! SageMaker's rules for how a write changes a feature record. This module does no I/O.
 
 use std::collections::HashMap;
 
@@ -10,20 +10,22 @@ use crate::journal::{Change, Effect, Entry};
 use crate::schema::{Checked, Operation, Schema, in_row};
 use crate::values::shown;
 
-/// The next step of a journal.
+/// The next journal step, while it is being assembled.
 pub(crate) struct Draft {
-    /// What the online store has after it, for the ids in the requests.
+    /// The online records after this step, for the ids in the requests.
     pub(crate) entries: HashMap<String, Option<Entry>>,
     pub(crate) changes: Vec<Change>,
-    /// The time of the last row. It grows with each, so that the offline store orders equal events as the online store does.
+    /// The last row's timestamp. It increases with each row, so that the offline store breaks
+    /// event-time ties as the online store does.
     pub(crate) clock_us: i64,
     pub(crate) now_ms: i64,
 }
 
 impl Draft {
-    /// Adds all changes of a request or none. Returns how many the online store does not take.
+    /// Adds all of a request's changes, or none. Returns the number of *historic* changes: those
+    /// too old for the online store.
     pub(crate) fn add(&mut self, schema: &Schema, request: Checked) -> Result<u64> {
-        // The place of each id's last change that the online store takes.
+        // For each id, the index of its last change that reaches the online store.
         let mut staged = HashMap::<String, usize>::new();
         let mut changes = Vec::<Change>::with_capacity(request.operations.len());
         let mut historic = 0;
@@ -34,28 +36,32 @@ impl Draft {
                 None => self.entries.get(&id).and_then(Option::as_ref),
             };
             let present = present.filter(|it| request.is_online && !it.has_expired(self.now_ms));
+
             let (entry, effect) = decide(schema, &id, operation, present)
                 .map_err(|error| in_row(error, request.first_row, place))?;
             historic += u64::from(effect == Effect::Keep);
             let effect = if request.is_online { effect } else { Effect::Keep };
+
             match last {
                 _ if effect == Effect::Keep => {}
                 Some(last) => *last = changes.len(),
                 None => _ = staged.insert(id.clone(), changes.len()),
             }
+
             self.clock_us = (self.clock_us + 1).max(self.now_ms * 1_000);
             let offline_us = request.is_offline.then_some(self.clock_us);
             if effect != Effect::Keep || request.is_offline {
                 changes.push(Change { id, entry, effect, offline_us });
             }
         }
+
         self.entries.extend(staged.into_iter().map(|(id, at)| (id, changes[at].online().cloned())));
         self.changes.extend(changes);
         Ok(historic)
     }
 }
 
-/// The row for the offline store, and what the online store does with it.
+/// Returns the row for the offline store, and the operation's effect on the online store.
 fn decide(
     schema: &Schema,
     id: &str,
@@ -64,7 +70,7 @@ fn decide(
 ) -> Result<(Entry, Effect)> {
     let record = || format!("record {}", shown(&json!(id)));
     match operation {
-        // Of equal events the later write wins, so that a record can be corrected.
+        // With equal event times the later write wins, so that a record can be corrected.
         Operation::Put(entry) => match present {
             Some(present) if present.event_ns > entry.event_ns => Ok((entry, Effect::Keep)),
             _ => Ok((entry, Effect::Set)),
@@ -84,12 +90,14 @@ fn decide(
             let present = present.filter(|it| !it.is_deleted).ok_or_else(|| {
                 Error::NotFound(format!("there is no {} to update: put it first", record()))
             })?;
+
             let mut all: Values = present.parse()?;
             all.extend(values);
             let mut entry = schema.entry(all, ttl_seconds)?;
             if entry.event_ns < present.event_ns {
                 return Err(Error::Conflict(format!("{} has a later event time", record())));
             }
+
             let later_ms = ((entry.event_ns - present.event_ns) / 1_000_000) as i64;
             entry.expires_ms = entry.expires_ms.or(present.expires_ms.map(|it| it + later_ms));
             Ok((entry, Effect::Set))

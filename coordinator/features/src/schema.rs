@@ -1,4 +1,4 @@
-//! What a group's record says, and the checks of requests against it. Nothing here does input or output.
+//! A feature group's schema, and the validation of requests against it. This module does no I/O.
 
 use api::records::Desired;
 use coordinator_core::kinds::feature_group::{
@@ -11,10 +11,10 @@ use crate::journal::{Entry, Key};
 use crate::layout::{Layout, Row};
 use crate::values::{event_ns, is_typed, shown, typed};
 
-/// The limits of SageMaker.
+/// SageMaker's limits.
 const RECORD_BYTES_MAX: usize = 350 << 10;
 const ID_BYTES_MAX: usize = 2 << 10;
-/// How the JSON of [`Writes`] begins.
+/// The start of a serialized [`Writes`].
 const BEFORE_PUTS: &[u8] = br#"{"put":["#;
 
 /// One version of a group's record.
@@ -25,10 +25,10 @@ pub(crate) struct Schema {
     pub(crate) layout: Layout,
 }
 
-/// A request whose values fit the group.
+/// A write request whose values match the group's schema.
 #[derive(Debug)]
 pub(crate) struct Checked {
-    /// Each with the id of its record.
+    /// The operations, each with the id of its record.
     pub(crate) operations: Vec<(String, Operation)>,
     pub(crate) is_online: bool,
     pub(crate) is_offline: bool,
@@ -52,7 +52,8 @@ impl Schema {
         feature_group::title(&self.group)
     }
 
-    /// Its folder in the store. A later group of this name has another one.
+    /// Returns the group's folder in the store. A later group with the same name gets a different
+    /// folder.
     pub(crate) fn folder(&self) -> String {
         format!("features/{}-{}", self.group.id, self.group.created_ms)
     }
@@ -80,7 +81,7 @@ impl Schema {
         has.then_some(()).ok_or_else(|| Error::Invalid(missing()))
     }
 
-    /// The text under which a record is stored: `7` for an integer that is written as `007`.
+    /// Returns the string under which a record is stored, such as `7` for the integer id `007`.
     pub(crate) fn id(&self, value: Value) -> Result<String> {
         let name = &self.group.spec.identifier;
         let id = match self.typed(name, value)? {
@@ -98,7 +99,7 @@ impl Schema {
         typed(self.feature(name)?, value).map_err(|why| wrong(name, &why))
     }
 
-    /// Types all values but `null`, and returns the id.
+    /// Coerces every non-null value to its feature's type, and returns the record id.
     fn type_all(&self, values: &mut Values) -> Result<String> {
         for (name, value) in values.iter_mut() {
             match value.take() {
@@ -106,11 +107,12 @@ impl Schema {
                 given => *value = self.typed(name, given)?,
             }
         }
+
         let name = &self.group.spec.identifier;
         self.id(required(values.get(name), "identifier", name)?.clone())
     }
 
-    /// A whole record whose values are typed.
+    /// Builds a record from values that have already been coerced.
     pub(crate) fn entry(&self, mut values: Values, ttl_seconds: Option<u64>) -> Result<Entry> {
         values.retain(|_, value| !value.is_null());
         let time = values.get(&self.group.spec.event_time).cloned();
@@ -132,11 +134,12 @@ impl Schema {
                 values.len()
             )));
         }
+
         let expires = |seconds: u64| event_ns.div_euclid(1_000_000) as i64 + seconds as i64 * 1_000;
         Ok(Entry { event_ns, expires_ms: ttl_seconds.map(expires), is_deleted: false, values })
     }
 
-    /// The id and the entry of a put.
+    /// Coerces a row, and returns its id and record.
     pub(crate) fn record(&self, mut row: Row, ttl_seconds: Option<u64>) -> Result<(String, Entry)> {
         let spec = &self.group.spec;
         for (cell, feature) in row.iter_mut().zip(&spec.features) {
@@ -145,19 +148,23 @@ impl Schema {
                 *cell = Some(typed(feature, given).map_err(|why| wrong(&feature.name, &why))?);
             }
         }
+
         let value = |name: &str| row[self.layout.place(name)?].as_ref();
         let id =
             self.id(required(value(&spec.identifier), "identifier", &spec.identifier)?.clone())?;
         Ok((id, self.entry_with(value(&spec.event_time), self.layout.text(&row), ttl_seconds)?))
     }
 
-    /// Also adds the values to `request` as they were given, but without spaces and in the order of their names.
+    /// Parses one put. Also appends its uncoerced values to `canonical_json`, without whitespace
+    /// and sorted by name.
     fn put(&self, json: &str, ttl: Option<u64>, request: &mut Vec<u8>) -> Result<(String, Entry)> {
         let unread = |error| Error::Invalid(format!("cannot read the record: {error}"));
         let row = self.layout.parse(json).map_err(unread)?.map_err(|name| self.unknown(&name))?;
+
         let mut cells = row.iter().zip(&self.group.spec.features);
         let changes = cells.any(|(cell, it)| cell.as_ref().is_some_and(|cell| !is_typed(it, cell)));
         let given = changes.then(|| self.layout.text(&row));
+
         let (id, entry) = self.record(row, ttl)?;
         request.extend_from_slice(given.as_ref().unwrap_or(&entry.values).as_bytes());
         Ok((id, entry))
@@ -165,11 +172,14 @@ impl Schema {
 
     pub(crate) fn check(&self, mut writes: Writes) -> Result<Checked> {
         self.check_options(&writes)?;
+
         let (spec, put) = (&self.group.spec, std::mem::take(&mut writes.put));
         let ttl = writes.ttl_seconds.or(spec.ttl_seconds);
         let count = put.len() + writes.update.len() + writes.delete.len();
         let first_row = writes.first_row.or((count > 1).then_some(1));
-        // The key is a digest of this text in every release, so that the next leader knows a repeated request.
+
+        // Every release derives the key from this same JSON, so that the next leader recognises a
+        // repeated request.
         let (mut request, mut operations) = (BEFORE_PUTS.to_vec(), Vec::with_capacity(count));
         request.reserve(put.iter().map(|json| json.get().len() + 1).sum::<usize>() + 256);
         for (place, json) in put.iter().enumerate() {
@@ -178,6 +188,7 @@ impl Schema {
             let (id, entry) = put.map_err(|error| in_row(error, first_row, place))?;
             operations.push((id, Operation::Put(entry)));
         }
+
         let key = writes.key.is_some().then(|| {
             let rest = serde_json::to_vec(&writes).expect("writing to memory cannot fail");
             request.extend_from_slice(&rest[BEFORE_PUTS.len()..]);
@@ -185,6 +196,7 @@ impl Schema {
             blake3::Hasher::new().update(&request).finalize_xof().fill(&mut key);
             key
         });
+
         let Writes { update, delete, only, ttl_seconds, .. } = writes;
         let update = update.into_iter().map(|mut values| -> Result<_> {
             if ttl_seconds.is_some() {
@@ -199,10 +211,12 @@ impl Schema {
             let marker = Entry { is_deleted: true, ..self.entry(values, ttl)? };
             Ok((id, Operation::Delete { marker, is_hard: hard }))
         });
+
         for operation in update.chain(delete) {
             let place = operations.len();
             operations.push(operation.map_err(|error| in_row(error, first_row, place))?);
         }
+
         Ok(Checked {
             operations,
             is_online: spec.online && only != Some(Target::Offline),
@@ -219,6 +233,7 @@ impl Schema {
                 self.title()
             )));
         }
+
         if let Some(target) = writes.only {
             self.needs(target)?;
         }
@@ -228,6 +243,7 @@ impl Schema {
                 return Err(Error::Invalid("an update must include the online store".into()));
             }
         }
+
         match writes.ttl_seconds {
             Some(seconds) if !(1..=TTL_SECONDS_MAX).contains(&seconds) => Err(Error::Invalid(
                 format!("the time to live is {seconds} s: expected 1 s to 10,000 years"),
@@ -246,10 +262,12 @@ fn required<'a>(value: Option<&'a Value>, role: &str, name: &str) -> Result<&'a 
     found.ok_or_else(|| Error::Invalid(format!("the {role} `{name}` is missing")))
 }
 
-/// Names the row of an error.
+/// Prefixes an error with its row number.
 pub(crate) fn in_row(error: Error, first_row: Option<u64>, place: usize) -> Error {
     match first_row {
-        Some(first) => error.after(&format!("row {}: ", first.saturating_add(place as u64))),
+        Some(first) => {
+            Error::InRow { row: first.saturating_add(place as u64), error: Box::new(error) }
+        }
         None => error,
     }
 }
@@ -266,11 +284,13 @@ mod tests {
         let group =
             json!({ "id": "g", "name": "g", "spec": spec, "status": {}, "desired": "running" });
         let schema = Schema::new(0, serde_json::from_value(group).expect("a group"));
+
         let given = r#"{"key":"a", "put":[{ "t": 15e-1, "id": 1 }, {"t":2,"id":"02"}]}"#;
         let hashed = concat!(
             r#"{"put":[{"id":1,"t":1.5},{"id":"02","t":2}],"update":[],"delete":[],"only":null,"#,
             r#""ttl_seconds":null,"key":"a","first_row":null,"check_only":false}"#
         );
+
         let checked = schema.check(serde_json::from_str(given).expect("writes")).expect("checked");
         assert_eq!(checked.key.expect("a key"), blake3::hash(hashed.as_bytes()).as_bytes()[..16]);
     }

@@ -1,4 +1,5 @@
-//! A group from this leader's fence until something fails: it answers requests.
+//! A feature group session, which serves requests from the moment this leader fences the journal
+//! until something fails.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,22 +17,22 @@ use crate::online::Online;
 use crate::schema::{Checked, Schema};
 use crate::tail::Tail;
 
-/// After this time, a caller is told to ask again for the end of a flush.
+/// How long a flush request waits before the caller has to poll again.
 const FLUSH_WAIT: Duration = Duration::from_secs(4);
-/// Largest answer to a read.
+/// The largest response to a read.
 const READ_BYTES_MAX: usize = 32 << 20;
 
-/// What the requests, the writer and the flusher share.
+/// The state shared by request handlers, the writer and the flusher.
 pub(crate) struct Session {
     pub(crate) online: Online,
     pub(crate) tail: Mutex<Tail>,
     pub(crate) jobs: mpsc::Sender<Job>,
-    /// A time at which no other leader had begun. Absent: there is no other coordinator.
+    /// The last time at which no other leader had started. `None` if there is no other coordinator.
     pub(crate) confirmed: Option<watch::Receiver<Instant>>,
     pub(crate) progress: watch::Receiver<Progress>,
-    /// Why the writer waits for the store.
+    /// The error that keeps the writer waiting for the store.
     pub(crate) problem: Mutex<Option<Error>>,
-    /// Takes an error of the online store, which ends the session.
+    /// Receives online store errors, which end the session.
     pub(crate) failures: mpsc::Sender<Error>,
     pub(crate) wants_lease: Notify,
     pub(crate) wants_flush: Notify,
@@ -43,25 +44,27 @@ pub(crate) fn now_ms() -> i64 {
 }
 
 impl Session {
-    /// Returns when no other leader can have acknowledged a write before this call.
+    /// Waits until it is certain that no other leader acknowledged a write before this call.
     async fn confirm(&self) -> Result<()> {
         let Some(confirmed) = &self.confirmed else { return Ok(()) };
         let now = Instant::now();
         let age = now.duration_since(*confirmed.borrow());
-        // Early, so that steady reads never wait.
+
+        // Renew early, so that a steady stream of reads never waits.
         if age >= LEASE / 2 {
             self.wants_lease.notify_one();
         }
         if age < LEASE {
             return Ok(());
         }
+
         let mut confirmed = confirmed.clone();
         let renewed = confirmed.wait_for(|time| *time + LEASE > now).await;
         renewed.map(drop).map_err(|_| Error::replaced())
     }
 
     fn end(&self, error: &Error) {
-        // One is enough.
+        // One failure is enough to end the session, so a full channel does not matter.
         let _ = self.failures.try_send(error.clone());
     }
 
@@ -71,6 +74,7 @@ impl Session {
             let why = why.unwrap_or_else(|| "try again".to_owned());
             return Err(Error::Unavailable(format!("too many writes wait for a flush: {why}")));
         }
+
         let records = request.operations.len() as u64;
         let (reply, answer) = oneshot::channel();
         self.jobs
@@ -81,10 +85,11 @@ impl Session {
         Ok(Written { records, historic })
     }
 
-    /// The answer as JSON. Records are stored as JSON, so most need not be parsed.
+    /// Returns the records as JSON. They are stored as JSON, so most need no parsing.
     pub(crate) async fn read(&self, ids: Vec<String>, features: &[String]) -> Result<String> {
         self.confirm().await?;
         let entries = self.online.get(ids).await.inspect_err(|error| self.end(error))?;
+
         let (now_ms, mut json) = (now_ms(), String::from("["));
         for (place, entry) in entries.into_iter().enumerate() {
             json += if place > 0 { "," } else { "" };
@@ -92,6 +97,7 @@ impl Session {
                 json += "null";
                 continue;
             };
+
             let expires = entry.expires_ms.map_or_else(|| "null".into(), |time| time.to_string());
             json.extend([
                 r#"{"values":"#,
@@ -120,6 +126,7 @@ impl Session {
         if let Err(error @ Error::Lost(_)) = &page {
             self.end(error);
         }
+
         let ((entries, cursor), now_ms) = (page?, now_ms());
         let counts =
             |entry: &Entry| (with_deleted || !entry.is_deleted) && !entry.has_expired(now_ms);
@@ -130,6 +137,7 @@ impl Session {
     pub(crate) async fn flush(&self, through: Option<u64>) -> Result<Flushed> {
         self.confirm().await?;
         let through = through.unwrap_or_else(|| lock(&self.tail).last_row);
+
         let mut progress = self.progress.clone();
         let done = async {
             while progress.borrow_and_update().flushed < through {
@@ -152,7 +160,7 @@ impl Session {
     }
 }
 
-/// The values of these features, or of all if none is named.
+/// Returns the named features as JSON, or all features if `features` is empty.
 fn chosen(entry: Entry, features: &[String]) -> Result<String> {
     if features.is_empty() {
         return Ok(entry.values);
@@ -162,14 +170,14 @@ fn chosen(entry: Entry, features: &[String]) -> Result<String> {
     serde_json::to_string(&chosen).map_err(|error| Error::Broken(error.to_string()))
 }
 
-/// A leader answers reads for so long after it has seen that there is no later fence. The next leader waits as long
-/// before it acknowledges a write.
+/// How long a leader serves reads after it has seen that there is no later fence. The next leader
+/// waits this long before it acknowledges a write.
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
 
 pub(crate) type Reply = oneshot::Sender<Result<u64>>;
 
 pub(crate) enum Job {
-    /// The reply is the number of historic records.
+    /// The reply is the number of records that were too old for the online store.
     Write {
         schema: Arc<Schema>,
         request: Checked,
@@ -180,11 +188,11 @@ pub(crate) enum Job {
     Cut(oneshot::Sender<()>),
 }
 
-/// How far the offline store is.
+/// The progress of flushing to the offline store.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// All rows up to this position are in its files.
+    /// All rows up to this journal position are in the offline store.
     pub(crate) flushed: u64,
-    /// Why the last flush has failed.
+    /// The error, if the last flush failed.
     pub(crate) problem: Option<Error>,
 }

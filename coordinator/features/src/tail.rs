@@ -1,28 +1,30 @@
-//! What the steps after the last checkpoint have left in memory. Nothing here does input or output.
+//! The in-memory state of the journal steps after the last checkpoint. A *cut* step closes a batch
+//! for flushing. This module does no I/O.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::journal::{Change, Checkpoint, Key, Receipt, Step};
 
-/// A repeated request is recognised for so long, and among so many.
+/// A repeated request is recognised for this long, among the last `RECEIPTS_MAX` requests.
 const RECEIPT_MS: i64 = 600_000;
 const RECEIPTS_MAX: usize = 100_000;
-/// So much is flushed before its time. A new leader must read it, and each flush makes a file for each hour of events.
+/// A batch of this size is flushed early. The limit is a trade-off: a new leader must read all
+/// unflushed steps, but each flush creates a file per hour of events.
 const FLUSH_BYTES: usize = 64 << 20;
 const FLUSH_STEPS: usize = 5_000;
-/// With so many times as much, writes are refused until a flush has succeeded.
+/// With a backlog of this many full batches, writes are refused until a flush succeeds.
 const FLUSHES_MAX: usize = 4;
-/// What a change needs in memory besides its texts.
+/// The memory that a change needs apart from its strings.
 const CHANGE_BYTES: usize = size_of::<Change>();
 
 /// The changes between two cuts.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) changes: Vec<Change>,
-    /// The time of its cut.
+    /// The time of the cut that closed the batch.
     pub(crate) time_us: i64,
-    /// What replaces its steps, but without the parts.
+    /// The checkpoint that replaces the batch's steps. The flusher fills in its parts.
     pub(crate) checkpoint: Checkpoint,
     rows: u64,
     bytes: usize,
@@ -31,12 +33,12 @@ pub(crate) struct Batch {
 
 #[derive(Debug)]
 pub(crate) struct Tail {
-    /// That of the last step.
+    /// The position of the last step.
     pub(crate) position: u64,
-    /// That of the last step with a row for the offline store.
+    /// The position of the last step that has a row for the offline store.
     pub(crate) last_row: u64,
     pub(crate) clock_us: i64,
-    /// Those that were cut, the oldest first.
+    /// The closed batches, oldest first.
     pub(crate) batches: VecDeque<Arc<Batch>>,
     open: Batch,
     fences: Vec<u64>,
@@ -65,6 +67,7 @@ impl Tail {
             Step::Cut { time_us } => {
                 self.clock_us = self.clock_us.max(time_us);
                 self.forget(time_us / 1_000);
+
                 let checkpoint = Checkpoint {
                     position: self.position,
                     receipts: self.receipts.iter().copied().collect(),
@@ -84,6 +87,7 @@ impl Tail {
                         (self.last_row, self.clock_us) = (self.position, time_us);
                     }
                 }
+
                 self.open.changes.extend(changes);
                 self.historic.extend(receipts.iter().map(|it| (it.key, it.historic)));
                 self.receipts.extend(receipts);
@@ -100,7 +104,8 @@ impl Tail {
         }
     }
 
-    /// The answer to a request that was written before.
+    /// Returns the remembered response (the number of historic records) if this request was already
+    /// written.
     pub(crate) fn historic(&self, key: &Key) -> Option<u64> {
         self.historic.get(key).copied()
     }
@@ -109,7 +114,7 @@ impl Tail {
         self.batches.iter().map(|batch| &**batch).chain([&self.open])
     }
 
-    /// The number of rows after a position.
+    /// Returns the number of offline rows after a journal position.
     pub(crate) fn rows_after(&self, position: u64) -> u64 {
         let batches = self.batches.iter().filter(|batch| batch.checkpoint.position > position);
         self.open.rows + batches.map(|batch| batch.rows).sum::<u64>()

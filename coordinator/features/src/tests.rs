@@ -1,4 +1,4 @@
-//! Leaders that follow each other on one store.
+//! Tests the feature store with successive leaders that share one object store.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,12 +41,14 @@ impl Leader {
         let status = json!({ "offline_uri": "s3://b/data" });
         let record =
             json!({ "id": "g", "name": "g", "desired": desired, "spec": spec, "status": status });
+
         let (key, json) = (RecordKey::new("feature-group", "g"), record.to_string().into_bytes());
         let mut records = Records::default();
         records.apply(
             1,
             &Transaction { writes: vec![Write::Put { key, json }], ..Transaction::default() },
         );
+
         let uri = format!("file://{}", folder.display());
         let section = StoreSection { uri, ..StoreSection::default() };
         let options = Options {
@@ -56,6 +58,7 @@ impl Leader {
             valkey: None,
             has_peers,
         };
+
         let (records, over) = (Arc::new(records), CancellationToken::new());
         let groups = Groups::new(Arc::new(options), move || Arc::clone(&records), over.clone());
         Self { groups, over }
@@ -86,7 +89,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// The id and `n` of all offline rows, in the order of their `api_invocation_time`.
+/// Returns the id and `n` of every offline row, ordered by `api_invocation_time`.
 fn offline(folder: &Path) -> Vec<(i64, Option<i64>)> {
     let mut rows = Vec::new();
     for path in files(&folder.join("buckets/b")) {
@@ -97,6 +100,7 @@ fn offline(folder: &Path) -> Vec<(i64, Option<i64>)> {
             rows.push((time, row.get_long(0).expect("an id"), row.get_long(2).ok()));
         }
     }
+
     rows.sort_unstable();
     rows.into_iter().map(|(_, id, n)| (id, n)).collect()
 }
@@ -108,9 +112,11 @@ async fn both_stores_follow_a_model_while_leaders_end_at_any_time() {
     let mut below = |end: u64| random.next_u64() % end;
     let mut leader = Leader::new(folder.path(), false, "running");
     let (mut newest, mut history) = (BTreeMap::<u64, (u64, Option<i64>)>::new(), Vec::new());
+
     for turn in 0..300 {
         let (id, time) = (below(40), (turn / 20 + below(4)) * 1_000);
-        let (n, present) = (i64::MAX - turn as i64, newest.get(&id).map(|it| it.0));
+        let n = i64::MAX - turn as i64;
+        let present = newest.get(&id).map(|(time, _)| *time);
         let mut writes = json!({ "key": turn.to_string() });
         if below(5) > 0 {
             writes["put"] =
@@ -130,12 +136,15 @@ async fn both_stores_follow_a_model_while_leaders_end_at_any_time() {
                 newest.insert(id, (time, None));
             }
         }
+
         let written = leader.write(writes.clone()).await.expect("written");
         if below(8) == 0 {
             leader.flush().await;
         }
+
         if below(15) == 0 {
-            // Its checkpoint may be half done, and its caller may have missed the answer.
+            // The old leader's checkpoint may be half written, and the client may have missed the
+            // response.
             tokio::time::sleep(std::time::Duration::from_millis(below(10))).await;
             leader = Leader::new(folder.path(), false, "running");
             while let Err(Error::Lost(_)) = leader.read(0).await {
@@ -143,10 +152,12 @@ async fn both_stores_follow_a_model_while_leaders_end_at_any_time() {
             }
             assert_eq!(leader.write(writes).await, Ok(written));
         }
+
         let id = below(40);
         let found = leader.read(id).await.expect("read");
-        assert_eq!(found["values"]["n"].as_i64(), newest.get(&id).and_then(|it| it.1), "{turn}");
+        assert_eq!(found["values"]["n"].as_i64(), newest.get(&id).and_then(|(_, n)| *n), "{turn}");
     }
+
     drop(leader);
     Leader::new(folder.path(), false, "deleted").groups.erase("g").await.expect("erased");
     assert_eq!(offline(folder.path()), history);
@@ -158,9 +169,11 @@ async fn a_leader_that_was_replaced_neither_reads_nor_writes() {
     let folder = tempfile::tempdir().expect("a folder");
     let put = |n: i64| json!({ "put": [{ "id": 1, "time": 1, "n": n }] });
     let leaders = [(); 3].map(|()| Leader::new(folder.path(), true, "running"));
+
     leaders[0].write(put(0)).await.expect("written");
     leaders[1].write(put(1)).await.expect("written");
     assert!(matches!(leaders[0].read(1).await, Err(Error::Lost(_))));
+
     leaders[0].over.cancel();
     leaders[2].write(put(2)).await.expect("written");
     leaders[2].flush().await;
@@ -175,6 +188,7 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
     let (now, good) = (api::now_ms() / 1_000, json!({ "id": 2, "time": 5, "n": 2 }));
     let first = json!({ "put": [{ "id": "01", "time": now, "n": 1 }], "ttl_seconds": 1_000 });
     leader.write(first).await.expect("written");
+
     for (mut writes, text) in [
         (json!({ "put": [good, { "id": 3 }] }), "row 8: the event time `time` is missing"),
         (
@@ -210,13 +224,16 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
         leader.read(1).await,
         Ok(json!({ "values": values, "expires_ms": (now + 1_001) * 1_000 }))
     );
+
     leader.write(json!({ "put": [good], "only": "offline" })).await.expect("written");
     assert_eq!(leader.read(2).await, Ok(Value::Null));
+
     leader
         .write(json!({ "put": [good], "only": "online", "ttl_seconds": 1 }))
         .await
         .expect("written");
     assert_eq!(leader.read(2).await, Ok(Value::Null));
+
     leader.flush().await;
     assert_eq!(offline(folder.path()), [(1, Some(1)), (2, Some(2))]);
     let hour = folder.path().join("buckets/b/data/year=1970/month=01/day=01/hour=00");
@@ -230,10 +247,12 @@ async fn a_damaged_or_missing_step_is_never_skipped() {
     for id in [1, 2] {
         leader.write(json!({ "put": [{ "id": id, "time": 1 }] })).await.expect("written");
     }
+
     let step = folder.path().join("features/g-0/steps/0000000000000002");
     let mut bytes = fs::read(&step).expect("a step");
     bytes[60] ^= 1;
     fs::write(&step, bytes).expect("changed");
+
     for _ in 0..2 {
         let read = Leader::new(folder.path(), false, "running").read(2).await;
         assert!(matches!(&read, Err(Error::Broken(why)) if why.contains("0002")), "{read:?}");

@@ -1,4 +1,4 @@
-//! Checks single values, and gives each the one form in which it is stored.
+//! Validates feature values, and converts each to the canonical form in which it is stored.
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
@@ -10,16 +10,17 @@ use serde_json::{Number, Value};
 pub(crate) const NANOS: i128 = 1_000_000_000;
 /// The years 1 to 9999.
 const SECONDS: RangeInclusive<i128> = -62_135_596_800..=253_402_207_199;
-/// From here on, a float stands for several integers.
+/// From this magnitude on, a float cannot represent every integer.
 const EXACT_MAX: f64 = (1u64 << 53) as f64;
 const SHOWN_BYTES: usize = 80;
 
-/// The value in the type of its feature.
+/// Coerces a value to its feature's type.
 pub(crate) fn typed(feature: &Feature, value: Value) -> Result<Value, String> {
     let Some(collection) = feature.collection else { return single(feature.kind, value) };
     let Value::Array(elements) = value else {
         return Err(format!("found {}, expected a list", shown(&value)));
     };
+
     let elements = elements.into_iter().map(|element| single(feature.kind, element));
     let mut elements = elements.collect::<Result<Vec<_>, _>>()?;
     match collection {
@@ -35,7 +36,7 @@ pub(crate) fn typed(feature: &Feature, value: Value) -> Result<Value, String> {
     Ok(Value::Array(elements))
 }
 
-/// Whether it is certain that [`typed`] accepts a value, and leaves it as it is.
+/// Returns `true` only if [`coerce_value`] would accept the value unchanged.
 pub(crate) fn is_typed(feature: &Feature, value: &Value) -> bool {
     feature.collection.is_none()
         && match feature.kind {
@@ -52,6 +53,7 @@ fn single(kind: FeatureType, value: Value) -> Result<Value, String> {
         FeatureType::Integer => (integer(&value).map(Number::from), "an integer of 64 bits"),
         FeatureType::Float => (float(&value).and_then(Number::from_f64), "a finite number"),
     };
+
     number.map(Value::Number).ok_or_else(|| {
         let is_missing = |text: &str| text.is_empty() || text.eq_ignore_ascii_case("nan");
         let help = match value.as_str().is_some_and(is_missing) {
@@ -62,7 +64,8 @@ fn single(kind: FeatureType, value: Value) -> Result<Value, String> {
     })
 }
 
-/// pandas writes `5.0` in a column of integers that has gaps. Large ones have lost digits by then.
+/// Also accepts `5.0`, which pandas writes in an integer column with missing values. Large values
+/// in that form are rejected, because they have already lost digits.
 fn integer(value: &Value) -> Option<i64> {
     let exact = |number: f64| (number.fract() == 0.0 && number.abs() < EXACT_MAX).then_some(number);
     let Some(text) = value.as_str() else {
@@ -77,7 +80,7 @@ fn float(value: &Value) -> Option<f64> {
     value.as_f64().or_else(|| value.as_str()?.parse().ok())
 }
 
-/// The nanoseconds since 1970 of an event time that [`typed`] has given.
+/// Converts an event time from [`coerce_value`] to nanoseconds since 1970.
 pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
     let is_in_range = |time: &i128| SECONDS.contains(&time.div_euclid(NANOS));
     if let Some(text) = value.as_str() {
@@ -88,6 +91,7 @@ pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
             format!("found {found}, expected a time such as {example}, in the years 1 to 9999")
         });
     }
+
     let nanoseconds = |seconds: f64| {
         let fraction = ((seconds - seconds.floor()) * 1e9).round() as i128;
         (seconds.floor() as i128).checked_mul(NANOS)?.checked_add(fraction)
@@ -97,7 +101,8 @@ pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
     })
 }
 
-/// ISO 8601 has many forms. Every reader of the offline store knows this one.
+/// Returns whether `text` has the one ISO 8601 form that every reader of the offline store
+/// understands.
 fn is_plain_time(text: &str) -> bool {
     let shape = text.bytes().map(|it| if it.is_ascii_digit() { b'0' } else { it }).collect();
     let shape = String::from_utf8(shape).unwrap_or_default();
@@ -106,7 +111,7 @@ fn is_plain_time(text: &str) -> bool {
     matches!(zone, "Z" | "+00:00" | "-00:00") && &text[17..19] != "60"
 }
 
-/// A user's value in a message.
+/// Formats a user's value for an error message, truncating it if needed.
 pub(crate) fn shown(value: &Value) -> String {
     let text = value.to_string();
     let end = text.floor_char_boundary(SHOWN_BYTES);
@@ -146,6 +151,7 @@ mod tests {
             assert_eq!(typed(&feature, given.clone()).ok(), stored, "{given}");
             assert_eq!(is_typed(&feature, &given), stored.as_ref() == Some(&given), "{given}");
         }
+
         let many = |collection, given| {
             typed(&Feature { collection: Some(collection), ..Feature::new("f", Float) }, given).ok()
         };

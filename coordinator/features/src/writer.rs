@@ -1,4 +1,4 @@
-//! The only task that adds steps to a group's journal and changes its online store.
+//! The only task that appends steps to a feature group's journal and changes its online store.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -19,11 +19,11 @@ use crate::rules::Draft;
 use crate::schema::{Checked, Schema};
 use crate::session::{Job, LEASE, Reply, Session, now_ms};
 
-/// Requests that wait. Further callers wait for room.
+/// The capacity of the job queue. Further callers block until it has space.
 pub(crate) const JOBS_MAX: usize = 1_024;
-/// A step takes no further request when it has so many records.
+/// A step takes no more requests once it has this many records.
 const STEP_RECORDS: usize = 10_000;
-/// Pause before the store is asked again.
+/// The delay before a failed store request is retried.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) struct Writer {
@@ -31,11 +31,11 @@ pub(crate) struct Writer {
     pub(crate) journal: Journal,
     pub(crate) jobs: mpsc::Receiver<Job>,
     pub(crate) confirmed: watch::Sender<Instant>,
-    /// When the lease of the former leader is over.
+    /// When the previous leader's read lease ends.
     pub(crate) begins: Instant,
 }
 
-/// The jobs of one step.
+/// The jobs that are combined into one journal step.
 #[derive(Default)]
 struct Round {
     writes: Vec<(Arc<Schema>, Checked, Reply)>,
@@ -73,7 +73,7 @@ impl Writer {
         let (mut round, mut next) = (Round::default(), Some(first));
         while let Some(job) = next {
             match job {
-                // Its caller has left.
+                // The caller has gone away.
                 Job::Write { reply, .. } if reply.is_closed() => {}
                 Job::Write { schema, request, reply } => {
                     round.records += request.operations.len();
@@ -95,20 +95,23 @@ impl Writer {
         let ids = online.flat_map(|(_, request, _)| request.operations.iter().map(|(id, _)| id));
         let ids: HashSet<&String> = ids.chain(&round.purged).collect();
         let mut ids: Vec<String> = ids.into_iter().cloned().collect();
-        // Neighbours share the pages of the online store.
+        // Adjacent ids share pages in the online store.
         ids.sort_unstable();
         let entries = self.session.online.get(ids.clone()).await?;
+
         let (session, is_long) = (Arc::clone(&self.session), round.records > SHORT_RECORDS);
         let clock_us = lock(&session.tail).clock_us;
         let entries = ids.into_iter().zip(entries).collect();
         let draft = Draft { entries, changes: Vec::new(), clock_us, now_ms: now_ms() };
         let (step, answers) = compute(is_long, move || decide(&session, round, draft)).await;
+
         match step {
             Some(step) => self.commit(step, is_long).await?,
-            // Even a refusal must not come from a leader that was replaced.
+            // Even a refusal must not come from a deposed leader.
             None if !answers.is_empty() => self.confirm().await?,
             None => {}
         }
+
         for (reply, answer) in answers {
             let _ = reply.send(answer);
         }
@@ -129,9 +132,11 @@ impl Writer {
             (Bytes::from(encode(&step)), edits, step)
         };
         let (bytes, edits, step) = compute(is_long, prepare).await;
+
         let (position, key) = self.next_key();
         self.claim(|| self.journal.store.put_if_absent(&key, bytes.clone())).await?;
         self.session.online.apply(edits, position).await?;
+
         let mut tail = lock(&self.session.tail);
         tail.add(step);
         self.session.has_written.notify_one();
@@ -152,8 +157,8 @@ impl Writer {
         .await
     }
 
-    /// Asks the store until it says whether the next position is this leader's. A write that has failed may still arrive,
-    /// so nothing else can be written in its place.
+    /// Retries `probe` until the store says whether the next journal position belongs to this
+    /// leader. A failed write may still arrive, so nothing else can be written at that position.
     async fn claim<F: Future<Output = Result<bool, StoreError>>>(
         &self,
         ask: impl Fn() -> F,
@@ -178,7 +183,8 @@ impl Writer {
     }
 }
 
-/// The step for a round, unless it changes nothing, and the answers that follow its commit.
+/// Returns the step for a batch (`None` if it changes nothing), and the responses to send once it
+/// is committed.
 fn decide(
     session: &Session,
     round: Round,
@@ -192,16 +198,19 @@ fn decide(
             answers.push((reply, Ok(historic)));
             continue;
         }
+
         let answer = draft.add(&schema, request);
         taken.extend(key.zip(answer.as_ref().ok().copied()));
         answers.push((reply, answer));
     }
+
     let Draft { mut entries, mut changes, now_ms, .. } = draft;
     for id in round.purged {
         if let Some(entry) = entries.remove(&id).flatten().filter(|it| it.has_expired(now_ms)) {
             changes.push(Change { id, entry, effect: Effect::Remove, offline_us: None });
         }
     }
+
     let receipt = |(key, historic)| Receipt { key, time_ms: now_ms, historic };
     let receipts = taken.into_iter().map(receipt).collect();
     ((!changes.is_empty()).then_some(Step::Writes { changes, receipts }), answers)

@@ -1,4 +1,4 @@
-//! Admits callers. Their rights are remembered until the records change.
+//! Admits callers to the HTTP port. Each caller's permissions are cached until the records change.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,37 +22,41 @@ use crate::pass::Pass;
 use crate::rates::Rates;
 use crate::refused::Refused;
 
-/// Most callers whose rights are remembered.
+/// The most callers whose permissions are cached.
 const CALLERS_MAX: usize = 4_096;
-/// So long after its start, a coordinator waits for current records. Then it uses its own, so that endpoints need no leader.
+/// How long a coordinator waits for current records after it starts. It then uses its own copy, so
+/// that endpoints work without a leader.
 const START_WAIT: Duration = Duration::from_secs(5);
-/// So long a follower waits before it refuses: the key, job or bucket may have been made a moment ago.
+/// How long a follower waits before it refuses, because the key, job or bucket may have been
+/// created a moment ago.
 const LAG_WAIT: Duration = Duration::from_millis(250);
-/// So long it then waits for what the leader has committed.
+/// How long a follower then waits to catch up with the leader's commits.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(10);
 
 /// A coordinator's copy of the records.
 pub trait Source: Send + Sync {
-    /// The records.
+    /// Returns the records.
     fn records(&self) -> Arc<Records>;
-    /// Changes whenever they do. It is asked for each request.
+    /// Returns the applied log index, which changes whenever the records do. This is called for
+    /// every request.
     fn applied(&self) -> u64;
-    /// Whether they have been current at some time since its start.
+    /// Returns whether the records have been current at any time since the coordinator started.
     fn has_caught_up(&self) -> bool;
-    /// Whether they are current now.
+    /// Returns whether this coordinator leads, in which case its records are current.
     fn is_leader(&self) -> bool;
-    /// Whether it has heard from no leader for longer than `coordinator.cut_off_after`.
+    /// Returns whether the coordinator has not heard from a leader for longer than
+    /// `coordinator.cut_off_after`.
     fn is_cut_off(&self) -> bool;
-    /// Ends when they have all that the leader has committed by now. False if there is no leader to ask, or if this one
-    /// turns out not to lead any more.
+    /// Waits until the records include everything that the leader has committed so far. Returns
+    /// `false` if there is no leader, or if this coordinator turns out to have lost its leadership.
     fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>>;
 }
 
-/// The rights of a caller at one index of the log.
+/// A caller's permissions at one log index.
 pub(crate) struct Granted {
     pub(crate) rights: Rights,
-    /// The endpoints that it was found to be allowed to call.
+    /// The endpoints that the caller has already been allowed to invoke.
     pub(crate) endpoints: Mutex<HashSet<String>>,
 }
 
@@ -65,7 +69,7 @@ struct Known {
 }
 
 impl Known {
-    /// Forgets what was found in other records.
+    /// Clears the cache if it is full or was built from other records.
     fn of(&mut self, records: &Records) -> &mut Self {
         if self.applied != records.applied() || self.callers.len() >= CALLERS_MAX {
             *self = Self { applied: records.applied(), ..Self::default() };
@@ -84,20 +88,21 @@ struct Shared {
     rates: Mutex<Rates>,
 }
 
-/// The gate of one coordinator; cheap to clone.
+/// Authenticates and authorizes one coordinator's HTTP requests. Cheap to clone.
 #[derive(Clone)]
 pub struct Gate(Arc<Shared>, Option<KeysOnly>);
 
-/// An extension of a request that needs the key of a user or the credentials of a job. No other proof is admitted.
+/// A request extension that restricts authentication to user keys and job credentials.
 #[derive(Clone, Copy, Debug)]
 pub struct KeysOnly;
 
-/// Where a request comes from.
+/// Returns the IP address that a request came from.
 pub fn address(extensions: &Extensions) -> Option<IpAddr> {
     extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip().to_canonical())
 }
 
-/// The project of what the audit log calls `target`: an address, or `KIND/ID` and perhaps a path.
+/// Returns the project that owns an audit log `target`, which is either a URI or `KIND/ID` with an
+/// optional path.
 pub(crate) fn project_of_target(records: &Records, target: &str) -> Option<String> {
     let found = match Vec::from_iter(target.splitn(3, '/'))[..] {
         [scheme, "", _] if scheme.ends_with(':') => Some(project_of_address(records, target)),
@@ -109,7 +114,7 @@ pub(crate) fn project_of_target(records: &Records, target: &str) -> Option<Strin
 }
 
 impl Gate {
-    /// `keys`: those of the cluster.
+    /// Creates a gate that verifies credentials with the cluster's signing `keys`.
     pub fn new(keys: SigningKeys, audit: Sink, source: impl Source + 'static) -> Self {
         let shared = Shared {
             keys,
@@ -123,7 +128,7 @@ impl Gate {
         Self(Arc::new(shared), None)
     }
 
-    /// The gate of a request.
+    /// Returns the gate attached to a request.
     ///
     /// # Errors
     /// If the request has not come through a coordinator.
@@ -133,19 +138,21 @@ impl Gate {
         gate.ok_or_else(|| Refused::unavailable("this port cannot check rights"))
     }
 
-    /// Who shows this text. `None`: it is no key of this cluster, and not the credentials of a job.
+    /// Returns the caller that a secret identifies, or `None` if it is neither a key of this
+    /// cluster nor a job's credentials.
     pub fn identify(&self, text: &str) -> Option<Caller> {
         self.0.keys.verify(text).map(|credential| credential.caller())
     }
 
-    /// The worker whose key this text is, unless it was revoked. It has no rights: a route must admit it by itself.
+    /// Returns the worker that owns this key, unless the key was revoked. Workers have no
+    /// permissions, so each route must admit them explicitly.
     pub fn worker(&self, text: &str) -> Option<api::Name> {
         let key = store::WorkerKey::parse(text)?;
         let found = team::read::<team::WorkerIdentity>(&self.records(), key.worker.as_str())?;
         found.spec.has_key(&key.hash).then_some(key.worker)
     }
 
-    /// Asks whether it would know of a revocation.
+    /// Checks that this coordinator has had a leader recently enough to know about revoked keys.
     ///
     /// # Errors
     /// If this coordinator is cut off.
@@ -159,12 +166,13 @@ impl Gate {
         Ok(())
     }
 
-    /// This coordinator's records.
+    /// Returns this coordinator's records.
     pub fn records(&self) -> Arc<Records> {
         self.0.source.records()
     }
 
-    /// Whether several projects may have a live record of this name. To look for each request would cost 4 % of them.
+    /// Returns whether several projects may have a live record with this name. Negative results are
+    /// cached, because a lookup per request would cost 4 % of the throughput.
     pub fn is_shared(&self, kind: &'static str, name: &str) -> bool {
         let applied = self.0.source.applied();
         let is_known = |known: &Known| {
@@ -173,9 +181,10 @@ impl Gate {
         if is_known(&lock(&self.0.known)) {
             return false;
         }
+
         let records = self.records();
         let is_shared = records.live(kind, &format!("{name}{}", full_name::MARK)).next().is_some();
-        // Anybody can make up names.
+        // Cache only names that exist, because anybody can make up names.
         if !is_shared && records.get_live(kind, name).is_some() {
             let mut known = lock(&self.0.known);
             known.of(&records).unshared.entry(kind).or_default().insert(name.to_owned());
@@ -183,39 +192,46 @@ impl Gate {
         is_shared
     }
 
-    /// Refuses a request whose credentials are missing or wrong. `what`: its action, for the audit log.
+    /// Refuses a request whose credentials are missing or wrong. `action` goes to the audit log.
     pub fn refuse(&self, caller: &Caller, what: &str, message: &str) -> Refused {
         let refused = Refused { status: StatusCode::UNAUTHORIZED, message: message.to_owned() };
         self.noted(caller, what, "", refused)
     }
 
-    /// Writes to the audit log what a [worker](Self::worker) has got. `target`: `run/ID`, or empty.
+    /// Records in the audit log what was handed to a [worker](Self::identify_worker). `target` is
+    /// `run/ID` or empty.
     pub fn given(&self, worker: api::Name, what: &str, target: &str) {
         let project = project_of_target(&self.records().live_only(), target).unwrap_or_default();
         let (proof, front) = (Proof::Worker(worker), Front::Cluster);
         self.0.audit.counted(&Caller { proof, front, project, ..Caller::default() }, what, target);
     }
 
-    /// Lets in a caller whose secret is right.
+    /// Admits a caller whose secret has been verified.
     ///
     /// # Errors
-    /// If its credentials no longer hold, or it has exceeded its rate.
+    /// Fails if the caller's credentials are no longer valid, or the caller has exceeded its rate
+    /// limit.
     pub async fn admit(&self, caller: Caller, what: &str) -> Result<Pass, Refused> {
         if self.1.is_some() && !matches!(caller.proof, Proof::Key(_) | Proof::Job(_)) {
             let text = "this port takes only the key of a user: get one with `cluster key create`, or use the port of \
                         http.listen";
             return Err(self.refuse(&caller, what, text));
         }
+
         if caller.proof != Proof::Token {
             self.ready().await?;
         }
         let granted = self.patiently(|| self.granted(&caller)).await;
         let granted = granted.map_err(|refused| self.noted(&caller, what, "", refused))?;
-        // A key may have been revoked meanwhile. Running jobs need no leader, and monitoring must be able to see its loss.
+
+        // A key may have been revoked while this coordinator was cut off. Jobs and metrics are
+        // exempt: running jobs need no leader, and monitoring must be able to see that the leader
+        // is lost.
         let is_revocable = !matches!(caller.proof, Proof::Token | Proof::Job(_));
         if is_revocable && granted.rights.are_roles_on && caller.front != Front::Metrics {
             self.check_leader()?;
         }
+
         if let (Some(rate), Proof::Key(key)) = (granted.rights.rate, &caller.proof) {
             let is_within = lock(&self.0.rates).take(key, rate, self.0.begun.elapsed());
             if !is_within {
@@ -227,13 +243,14 @@ impl Gate {
                 return Err(self.noted(&granted.rights.caller, what, "", refused));
             }
         }
+
         Ok(Pass { gate: self.clone(), shown: caller, granted, what: what.to_owned() })
     }
 
-    /// Waits until the records can be decided on.
+    /// Waits until the records are usable for access decisions.
     ///
     /// # Errors
-    /// If this coordinator has none, and so cannot know whether roles are on.
+    /// Fails if this coordinator has no records, and so cannot know whether roles are enabled.
     pub async fn ready(&self) -> Result<(), Refused> {
         let Shared { source, begun, is_ready, .. } = &*self.0;
         while !is_ready.load(Ordering::Relaxed) {
@@ -259,6 +276,7 @@ impl Gate {
         if let Some(found) = found.filter(|it| it.rights.expires_ms.is_none_or(|end| now < end)) {
             return Ok(found);
         }
+
         let records = self.records();
         let rights = Rights::of(&records, caller, Millis(now))?;
         let granted = Arc::new(Granted { rights, endpoints: Mutex::default() });
@@ -273,7 +291,7 @@ impl Gate {
         patiently(&*self.0.source, decide).await
     }
 
-    /// Writes a refusal to the audit log, if it is one for the caller's rights.
+    /// Writes a refusal to the audit log if it concerns the caller's permissions, and returns it.
     pub(crate) fn noted(
         &self,
         caller: &Caller,
@@ -283,12 +301,13 @@ impl Gate {
     ) -> Refused {
         if !matches!(refused.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) {
             let mut who = Who::from(caller);
-            // Without rights, a key has no user yet.
+            // Until permissions are resolved, a caller with a key has no user.
             if let Proof::Key(id) = &caller.proof
                 && let Some(key) = team::read::<Key>(&self.records(), id)
             {
                 who.user = key.spec.user;
             }
+
             // Anybody can cause a refusal, so it must not read the archive.
             if let Some(project) = project_of_target(&self.records().live_only(), target) {
                 who.project = project;
@@ -303,8 +322,9 @@ impl Gate {
     }
 }
 
-/// Decides again while newer records may be on their way. A follower that is behind, or a leader that was replaced
-/// during a pause, must not deny what the leader has acknowledged: clients do not repeat such a request.
+/// Retries a refused decision while newer records may be on their way. A lagging follower, or a
+/// leader that was deposed during a pause, must not deny what the leader has acknowledged, because
+/// clients do not retry such a refusal.
 async fn patiently<T>(
     source: &dyn Source,
     decide: impl Fn() -> Result<T, Refused>,
@@ -319,6 +339,7 @@ async fn patiently<T>(
                 || Refused::unavailable("this coordinator is behind the leader: try again");
             return decide().map_err(|refused| if is_current { refused } else { behind() });
         }
+
         sleep(POLL).await;
         waited += POLL;
         if source.applied() != applied {
@@ -335,7 +356,7 @@ mod tests {
 
     use super::*;
 
-    /// Its records are old until it has asked the leader.
+    /// A follower whose records are stale until it catches up with the leader.
     struct Follower {
         seems_to_lead: bool,
         can_catch_up: bool,
@@ -380,6 +401,7 @@ mod tests {
             };
             patiently(&follower, decide).await.map_or_else(|it| it.status.as_u16(), |()| 200)
         };
+
         for leads in [false, true] {
             let found = tokio::join!(
                 status(leads, true, true),

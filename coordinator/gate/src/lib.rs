@@ -1,5 +1,5 @@
-//! The check of rights for everything at a coordinator's HTTP port. A front finds out who calls, and asks the [`Gate`] in the
-//! extensions of the request.
+//! Permission checks for everything on a coordinator's HTTP port. A frontend identifies the caller,
+//! and consults the [`AccessGate`] in the request's extensions.
 //!
 //! The rules are those of [`coordinator_core::rights`], applied to this coordinator's copy of the records, so no request needs
 //! the leader. Every refusal goes to the audit log.

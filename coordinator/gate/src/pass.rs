@@ -1,4 +1,4 @@
-//! What a request of an admitted caller may do.
+//! Authorization checks for a request whose caller has been admitted.
 
 use std::sync::Arc;
 
@@ -19,28 +19,29 @@ pub struct Pass {
     /// The caller as its credentials describe it.
     pub(crate) shown: Caller,
     pub(crate) granted: Arc<Granted>,
-    /// Its action, for the audit log.
+    /// The request's action, for the audit log.
     pub(crate) what: String,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "see `Refused`")]
 impl Pass {
-    /// The rights with which it was admitted.
+    /// Returns the permissions with which the request was admitted.
     pub fn rights(&self) -> &Rights {
         &self.granted.rights
     }
 
-    /// The caller, with its user.
+    /// Returns the caller, with its user resolved.
     pub fn caller(&self) -> &Caller {
         &self.rights().caller
     }
 
-    /// This coordinator's records.
+    /// Returns this coordinator's records.
     pub fn records(&self) -> Arc<Records> {
         self.gate.records()
     }
 
-    /// Applies a rule, unless the caller is an administrator. `target`: what it is about, for the audit log.
+    /// Applies `rule`, unless the caller is an administrator. `target` names the affected resource
+    /// in the audit log.
     pub async fn decide(
         &self,
         target: &str,
@@ -49,6 +50,7 @@ impl Pass {
         if self.rights().is_administrator {
             return Ok(());
         }
+
         let decide = || {
             let (granted, records) = (self.gate.granted(&self.shown)?, self.records());
             let decision = rule(&granted.rights, &records);
@@ -57,11 +59,12 @@ impl Pass {
                 .map_err(|fault| Refused::unavailable(Refusal::from(fault).to_string()))?;
             decision
         };
+
         let decision = self.gate.patiently(decide).await;
         decision.map_err(|refused| self.gate.noted(self.caller(), &self.what, target, refused))
     }
 
-    /// Decides about an action.
+    /// Checks that the caller may perform `action`.
     pub async fn allow(&self, action: Action<'_>) -> Result<(), Refused> {
         let target = match action {
             Action::Record(_, kind, id) => format!("{kind}/{id}"),
@@ -82,22 +85,25 @@ impl Pass {
         self.decide("", rule).await
     }
 
-    /// The id of the endpoint that the caller means by a name.
+    /// Returns the id of the endpoint that `name` refers to for this caller.
     pub fn endpoint_named(&self, name: &str) -> Result<String, Refused> {
         if !self.gate.is_shared(KIND_ENDPOINT, name) {
             return Ok(name.to_owned());
         }
+
         let (rights, records) = (self.rights(), self.records());
         if rights.endpoint.is_some() {
             return Ok(rights.addressed(&records, KIND_ENDPOINT, name));
         }
+
         rights.id_of(&records.live_only(), KIND_ENDPOINT, name).map_err(|refusal| match refusal {
             Refusal::NotFound(_) => Refused::missing("endpoint", name),
             other => Refused::forbidden(other.to_string()),
         })
     }
 
-    /// Decides about a call of an endpoint. `input`: the address of an object that the model is to get.
+    /// Checks that the caller may invoke an endpoint. `input_uri` is an object to pass to the
+    /// model, which the caller must be able to read.
     pub async fn allow_call(&self, name: &str, input: Option<&str>) -> Result<(), Refused> {
         let is_known =
             self.rights().is_administrator || lock(&self.granted.endpoints).contains(name);
@@ -105,13 +111,14 @@ impl Pass {
             self.allow_endpoint(Role::Member, name).await?;
             lock(&self.granted.endpoints).insert(name.to_owned());
         }
+
         match input.filter(|uri| !uri.is_empty()) {
             Some(uri) => self.allow(Action::Address(Role::Viewer, uri)).await,
             None => Ok(()),
         }
     }
 
-    /// Asks for a role in the project of an endpoint, or for a key for it.
+    /// Requires `role` in the endpoint's project, or a key scoped to that endpoint.
     pub async fn allow_endpoint(&self, role: Role, name: &str) -> Result<(), Refused> {
         let rule = |rights: &Rights, records: &Records| {
             let is_there = records.get_live(KIND_ENDPOINT, name).is_some();
@@ -134,7 +141,7 @@ impl Pass {
         self.decide(&format!("{KIND_ENDPOINT}/{name}"), rule).await
     }
 
-    /// Refuses what nobody may do, whatever their roles are.
+    /// Refuses an action that nobody may perform, whatever their roles.
     pub fn refuse(&self, target: &str, message: impl Into<String>) -> Refused {
         self.gate.noted(self.caller(), &self.what, target, Refused::forbidden(message))
     }
@@ -144,12 +151,12 @@ impl Pass {
         self.gate.audit().changed(self.changer(target), &self.what, target);
     }
 
-    /// The same for changes that are too frequent for an entry each.
+    /// Counts a change that is too frequent for its own audit log entry.
     pub fn counted(&self, target: &str) {
         self.gate.audit().counted(self.changer(target), &self.what, target);
     }
 
-    /// The caller, with the project of what it has changed, or else its own.
+    /// Returns the caller for the audit log, with the target's project or else the caller's own.
     fn changer(&self, target: &str) -> Who {
         let rights = self.rights();
         // This coordinator may not know the owner of a new bucket yet.

@@ -1,4 +1,4 @@
-//! The limits of requests per second. A key may send those of one second at once.
+//! Per-key limits on requests per second. A key may send one second's worth of requests in a burst.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,17 +7,18 @@ const SECOND: Duration = Duration::from_secs(1);
 /// With more keys than this, the idle ones are forgotten.
 const KEYS_MAX: usize = 4_096;
 
-/// For each key, the time at which it has paid for all its requests.
+/// For each key, the time by which its rate will have covered all its past requests.
 #[derive(Default)]
 pub(crate) struct Rates(HashMap<String, Duration>);
 
 impl Rates {
-    /// Counts a request, unless it is one too many.
+    /// Counts a request and returns `true`, unless it would exceed the limit.
     pub(crate) fn take(&mut self, key: &str, rate: u32, now: Duration) -> bool {
         let paid = self.0.get(key).map_or(now, |paid| now.max(*paid)) + SECOND / rate.max(1);
         if paid > now + SECOND {
             return false;
         }
+
         if self.0.len() >= KEYS_MAX {
             self.0.retain(|_, paid| *paid > now);
         }
@@ -39,6 +40,7 @@ mod tests {
             };
             assert_eq!(passed("a", 0..10_001), 11 * rate as usize, "{rate}");
             assert_eq!(passed("b", 10_000..10_001), 1);
+
             let later = Duration::from_secs(3_600);
             assert_eq!((0..100).filter(|_| rates.take("a", rate, later)).count(), rate as usize);
         }

@@ -1,14 +1,14 @@
-//! Why a request may not pass.
+//! The error for a request that is denied access.
 
 use axum::http::StatusCode;
 use coordinator_core::rights::Denied;
 
-/// A refusal. Each front gives it the form that its clients read.
+/// A refusal. Each frontend converts it to the format that its clients expect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     /// 401, 403, 404, 429 or 503.
     pub status: StatusCode,
-    /// For the user.
+    /// The message for the user.
     pub message: String,
 }
 
@@ -18,12 +18,13 @@ impl Refused {
         Self { status: StatusCode::FORBIDDEN, message: message.into() }
     }
 
-    /// There is nothing to decide about. The message suggests no names, which may be those of other projects.
+    /// The resource does not exist. The message suggests no similar names, because they might
+    /// belong to other projects.
     pub fn missing(what: &str, name: &str) -> Self {
         Self { status: StatusCode::NOT_FOUND, message: format!("there is no {what} `{name:.80}`") }
     }
 
-    /// It cannot be decided now.
+    /// Access cannot be decided right now.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self { status: StatusCode::SERVICE_UNAVAILABLE, message: message.into() }
     }

@@ -9,21 +9,24 @@ use crate::cube::{Cube, bits};
 use crate::gaussian_process::GaussianProcess;
 use crate::random::Random;
 
-/// A process knows least about the edges, but users choose ranges around the values that they expect to be good. So
-/// the edges are less likely at first. The trials soon outweigh that.
+/// A Gaussian process is least certain at the edges, but users centre their ranges on the values
+/// that they expect to be good. Edges are therefore penalised at first, and the trials soon
+/// outweigh the penalty.
 const EDGE_PENALTY: f64 = 20.0;
 
-/// Scores random points and neighbours of the best trials, and climbs from the best of both.
+/// Scores random points and neighbours of the best trials, and hill-climbs from the best of both.
 pub fn maximize(
     cube: &Cube,
     process: &GaussianProcess,
     tried: &BTreeSet<Vec<u64>>,
     random: &mut Random,
 ) -> Vec<f64> {
-    // Predictions are free of noise, and exist also for the points next to foreign trials.
+    // Use predicted losses: they are noise-free, and also exist for the valid points nearest to
+    // trials from other searches.
     let own = process.points().iter().map(|point| cube.point(|axis| point[axis]));
     let known = best_first(own.map(|point| (-process.mean(&point), point)).collect());
     let best = -known[0].0;
+
     let score = |point: Vec<f64>| {
         if tried.contains(&bits(&point)) {
             return (f64::NEG_INFINITY, point);
@@ -34,6 +37,7 @@ pub fn maximize(
         let penalty = EDGE_PENALTY * outward / process.points().len() as f64;
         (deviation.ln() + log_improvement((best - mean) / deviation) - penalty, point)
     };
+
     let far = best_first((0..300).map(|_| score(cube.random(random))).collect());
     let mut neighbour = || {
         let centre = &known[random.below(known.len().min(5))].1;
@@ -45,6 +49,7 @@ pub fn maximize(
         })
     };
     let near = best_first((0..100).map(|_| score(neighbour())).collect());
+
     let starts = far.into_iter().take(3).chain(near.into_iter().take(2));
     best_first(starts.map(|start| climb(cube, start, &score, random)).collect()).swap_remove(0).1
 }
@@ -56,7 +61,7 @@ fn best_first(mut points: Vec<Scored>) -> Vec<Scored> {
     points
 }
 
-/// Changes one coordinate at a time. A step grows if it helps, and otherwise turns round and shrinks.
+/// Changes one coordinate at a time. A step grows if it helps, and otherwise reverses and shrinks.
 fn climb(
     cube: &Cube,
     mut best: Scored,
@@ -84,8 +89,8 @@ fn climb(
     best
 }
 
-/// The logarithm of the expected value of `max(0, z + X)` for a standard normal `X`. It keeps a slope where
-/// the value itself would be 0 in floating point.
+/// Returns the logarithm of the expected value of `max(0, z + X)` for a standard normal `X`. The
+/// logarithm keeps a usable gradient where the value itself would underflow to 0.
 fn log_improvement(z: f64) -> f64 {
     let log_density = -0.5 * (z * z + TAU.ln());
     match z > -25.0 {

@@ -1,21 +1,22 @@
 //! The Cholesky factor of a covariance matrix, which grows row by row.
 
-/// Lower triangular.
+/// The lower triangular factor `L`.
 #[derive(Default)]
 pub struct Cholesky {
     rows: Vec<Vec<f64>>,
 }
 
 impl Cholesky {
-    /// Adds a point, by its covariances with the earlier ones and its variance. `noise` is a part of the latter.
+    /// Adds a point, given its covariances with the earlier points and its variance. `variance`
+    /// includes `noise`.
     pub fn push(&mut self, covariances: Vec<f64>, variance: f64, noise: f64) {
         let mut row = self.solve(covariances);
-        // Only rounding can make it smaller than the noise.
+        // Only rounding errors can push the remaining variance below the noise.
         row.push((variance - dot(&row, &row)).max(noise).sqrt());
         self.rows.push(row);
     }
 
-    /// `L⁻¹ b`.
+    /// Returns `L⁻¹ b`.
     pub fn solve(&self, mut b: Vec<f64>) -> Vec<f64> {
         for (i, row) in self.rows.iter().enumerate() {
             b[i] = (b[i] - dot(&row[..i], &b[..i])) / row[i];
@@ -23,7 +24,7 @@ impl Cholesky {
         b
     }
 
-    /// `L⁻ᵀ b`.
+    /// Returns `L⁻ᵀ b`.
     pub fn solve_transposed(&self, mut b: Vec<f64>) -> Vec<f64> {
         for (i, row) in self.rows.iter().enumerate().rev() {
             b[i] /= row[i];
@@ -33,7 +34,7 @@ impl Cholesky {
         b
     }
 
-    /// The lower triangle of the inverse of the covariance matrix.
+    /// Returns the lower triangle of the inverse covariance matrix.
     pub fn inverse(&self) -> Vec<Vec<f64>> {
         let size = self.rows.len();
         // Each column of `L⁻¹`, from the diagonal down.
@@ -45,12 +46,13 @@ impl Cholesky {
             column
         };
         let columns: Vec<_> = (0..size).map(column).collect();
+
         let row = |i: usize| (0..=i).map(|j| dot(&columns[i], &columns[j][i - j..])).collect();
         (0..size).map(row).collect()
     }
 }
 
-/// With several sums, so that the compiler can use vector instructions.
+/// Returns the dot product. Several accumulators let the compiler use vector instructions.
 pub fn dot(a: &[f64], b: &[f64]) -> f64 {
     let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<4>(), b.as_chunks::<4>());
     let mut sums = [0.0; 4];

@@ -1,13 +1,15 @@
-//! A space as the models see it: each parameter is a position from 0 to 1.
+//! Maps a search space to the unit cube that the models work in: each parameter is a position from
+//! 0 to 1.
 //!
-//! A point has one more coordinate, which is 0 for a trial of this search and 1 for one that only resembles it.
-//! The Gaussian process learns how far results carry over between the two.
+//! A point has one extra coordinate, which is 0 for a trial of this search and 1 for a *foreign*
+//! trial from a similar search. The Gaussian process learns how well results carry over between the
+//! two.
 
 use api_job::space::{Outcome, Point, Range, Space, Trial};
 
 use crate::random::Random;
 
-/// A point with a result.
+/// A point with its observed loss.
 #[derive(Clone)]
 pub struct Sample {
     pub point: Vec<f64>,
@@ -24,12 +26,12 @@ impl<'a> Cube<'a> {
         Self { space, axes: space.ranges().values().collect() }
     }
 
-    /// Whether the values of a coordinate are only equal or different.
+    /// Returns whether an axis is unordered, so that its values are only equal or different.
     pub fn is_categorical(&self, axis: usize) -> bool {
         !matches!(self.axes.get(axis), Some(Range::Numbers(_)))
     }
 
-    /// The position of the value that is closest to a position.
+    /// Rounds a position to the nearest valid value on an axis.
     pub fn snap(&self, axis: usize, position: f64) -> f64 {
         match self.axes[axis] {
             Range::Numbers(it) if it.is_integer || it.min == it.max => {
@@ -43,7 +45,7 @@ impl<'a> Cube<'a> {
         }
     }
 
-    /// The point of this search that is closest to a position on each axis.
+    /// Returns the valid point nearest to the given position on each axis.
     pub fn point(&self, mut position: impl FnMut(usize) -> f64) -> Vec<f64> {
         (0..self.axes.len()).map(|axis| self.snap(axis, position(axis))).chain([0.0]).collect()
     }
@@ -52,7 +54,8 @@ impl<'a> Cube<'a> {
         self.point(|_| random.uniform())
     }
 
-    /// A combination of a space without continuous parameters. The last parameter changes fastest.
+    /// Returns the `index`th combination in a space without continuous parameters. The last
+    /// parameter changes fastest.
     pub fn nth(&self, mut index: u64) -> Point {
         let digit = |(name, range): (&String, &Range)| {
             let count = range.count().unwrap_or(1);
@@ -68,7 +71,8 @@ impl<'a> Cube<'a> {
         ranges.map(|((name, range), &position)| (name.clone(), range.value(position))).collect()
     }
 
-    /// Where values lie, and whether this search could have proposed them.
+    /// Returns the point for some parameter values, and whether this search could have proposed
+    /// them.
     pub fn locate(&self, values: &Point, mut is_foreign: bool) -> (Vec<f64>, bool) {
         let mut is_inside = true;
         let mut point = Vec::with_capacity(self.axes.len() + 1);
@@ -79,11 +83,12 @@ impl<'a> Cube<'a> {
             let unknown = if self.is_categorical(axis) { -1.0 } else { 0.5 };
             point.push(position.unwrap_or(unknown).clamp(-2.0, 3.0));
         }
+
         point.push(f64::from(is_foreign));
         (point, is_inside && !is_foreign)
     }
 
-    /// The trial as a sample, if it has a finite result.
+    /// Converts a trial to an observation, if it has a finite loss.
     pub fn sample(&self, trial: &Trial) -> Option<Sample> {
         Some(Sample {
             loss: loss(trial)?,
@@ -92,7 +97,7 @@ impl<'a> Cube<'a> {
     }
 }
 
-/// The result of a trial if it is finite, in a range where sums cannot overflow.
+/// Returns a trial's loss if it is finite, clamped so that sums cannot overflow.
 pub fn loss(trial: &Trial) -> Option<f64> {
     match trial.outcome {
         Outcome::Loss(loss) if loss.is_finite() => Some(loss.clamp(-1e100, 1e100)),
@@ -100,7 +105,7 @@ pub fn loss(trial: &Trial) -> Option<f64> {
     }
 }
 
-/// A point as the key of a set.
+/// Converts a point to a key for use in a set.
 pub fn bits(point: &[f64]) -> Vec<u64> {
     point.iter().map(|position| (position + 0.0).to_bits()).collect()
 }

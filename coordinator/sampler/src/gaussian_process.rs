@@ -1,15 +1,16 @@
 //! A Gaussian process with a Matérn 5/2 kernel and a length scale for each parameter.
 //!
-//! The length scales and the noise are those with the highest posterior probability. For given ones, the best
+//! The length scales and the noise are maximum a posteriori estimates. Given those, the best
 //! constant mean and the best variance have closed forms.
 
 use crate::cholesky::{Cholesky, dot};
 use crate::cube::{Cube, Sample};
 use crate::warp::{self, Warped};
 
-/// A fit takes cubic time, so TPE continues after this many samples.
+/// A fit takes cubic time, so TPE takes over after this many samples.
 pub const SAMPLES_MAX: usize = 150;
-/// As a share of the variance. Less would make the covariance matrix singular.
+/// The minimum noise, as a fraction of the variance. Less would make the covariance matrix
+/// singular.
 const NOISE_MIN: f64 = 1e-12;
 
 struct Kernel {
@@ -20,7 +21,7 @@ struct Kernel {
 }
 
 impl Kernel {
-    /// From the logarithms of the length scales, and last that of the noise.
+    /// `log_params` holds the log length scales, followed by the log noise.
     fn new(cube: &Cube, logarithms: &[f64]) -> Self {
         let coordinates = logarithms.len() - 1;
         Self {
@@ -30,7 +31,7 @@ impl Kernel {
         }
     }
 
-    /// What each coordinate adds to the squared distance.
+    /// Returns each coordinate's contribution to the squared distance.
     fn squares(&self, a: &[f64], b: &[f64]) -> impl Iterator<Item = f64> {
         let axes = self.weights.iter().zip(&self.is_categorical);
         a.iter().zip(b).zip(axes).map(|((a, b), (weight, &is_categorical))| {
@@ -48,7 +49,8 @@ impl Kernel {
     }
 }
 
-/// Its predictions are in units of its own standard deviation, with 0 as the prior mean.
+/// A fitted Gaussian process. Predictions are in units of its standard deviation, with a prior mean
+/// of 0.
 pub struct GaussianProcess {
     kernel: Kernel,
     points: Vec<Vec<f64>>,
@@ -58,16 +60,18 @@ pub struct GaussianProcess {
 }
 
 impl GaussianProcess {
-    /// The losses must not all be equal.
+    /// Fits a process to `samples`, whose losses must not all be equal.
     pub fn fit(cube: &Cube, samples: &[Sample]) -> Self {
         let warps = warp::candidates(&samples.iter().map(|it| it.loss).collect::<Vec<_>>());
-        // The mean and the deviation of a normal prior for each logarithm.
+
+        // The mean and standard deviation of a normal prior for each log parameter.
         let length = (0.2 * (cube.axes.len() as f64).sqrt()).ln();
         let prior = |axis| if cube.is_categorical(axis) { (0.7, 0.7) } else { (length, 0.5) };
         let priors: Vec<_> = (0..=cube.axes.len()).map(prior).chain([(-9.0, 4.0)]).collect();
-        let mut logarithms: Vec<_> = priors.iter().map(|prior| prior.0).collect();
+        let mut logarithms: Vec<_> = priors.iter().map(|&(mean, _)| mean).collect();
+
         // Rprop: a step grows while the slope keeps its sign.
-        let mut steps: Vec<f64> = priors.iter().map(|prior| 0.3 * prior.1).collect();
+        let mut steps: Vec<f64> = priors.iter().map(|&(_, deviation)| 0.3 * deviation).collect();
         for round in 0..16 {
             let slopes = Self::new(Kernel::new(cube, &logarithms), samples, &warps).slopes();
             for (i, (mean, deviation)) in priors.iter().enumerate() {
@@ -81,6 +85,7 @@ impl GaussianProcess {
                 }
             }
         }
+
         Self::new(Kernel::new(cube, &logarithms), samples, &warps)
     }
 
@@ -88,6 +93,7 @@ impl GaussianProcess {
         let mut process =
             Self { kernel, points: Vec::new(), factor: Cholesky::default(), weights: Vec::new() };
         samples.iter().for_each(|sample| process.push(&sample.point, process.kernel.noise));
+
         let count = samples.len() as f64;
         let ones = process.factor.solve(vec![1.0; samples.len()]);
         let explain = |warped: &Warped| {
@@ -98,6 +104,7 @@ impl GaussianProcess {
             residuals.iter_mut().for_each(|residual| *residual /= deviation);
             (warped.log_slope - count * deviation.ln(), residuals)
         };
+
         if let Some((_, residuals)) = warps.iter().map(explain).max_by(|a, b| a.0.total_cmp(&b.0)) {
             process.weights = process.factor.solve_transposed(residuals);
         }
@@ -109,7 +116,7 @@ impl GaussianProcess {
         self.points.push(point.to_vec());
     }
 
-    /// The gradient of the log likelihood with respect to the logarithms of the kernel.
+    /// Returns the gradient of the log likelihood with respect to the kernel's log parameters.
     fn slopes(&self) -> Vec<f64> {
         let mut slopes = vec![0.0; self.kernel.weights.len()];
         let mut noise = 0.0;
@@ -127,6 +134,7 @@ impl GaussianProcess {
                     .for_each(|(slope, square)| *slope += factor * square);
             }
         }
+
         slopes.push(noise);
         slopes
     }
@@ -145,7 +153,7 @@ impl GaussianProcess {
         self.kernel.correlation(a, b)
     }
 
-    /// The points of the samples, and then the pending ones.
+    /// Returns the observed points, followed by the pending ones.
     pub fn points(&self) -> &[Vec<f64>] {
         &self.points
     }
@@ -154,7 +162,7 @@ impl GaussianProcess {
         dot(&self.correlations(point), &self.weights)
     }
 
-    /// The mean and the standard deviation.
+    /// Returns the predicted mean and standard deviation.
     pub fn predict(&self, point: &[f64]) -> (f64, f64) {
         let correlations = self.correlations(point);
         let mean = dot(&correlations, &self.weights);

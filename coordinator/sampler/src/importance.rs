@@ -1,4 +1,4 @@
-//! How much each parameter matters.
+//! Estimates how much each hyperparameter affects the objective.
 
 use api_job::space::{Space, Trial};
 
@@ -8,13 +8,14 @@ use crate::random::Random;
 
 const SAMPLES_MIN: usize = 5;
 
-/// The share of each parameter in the variation of the objective, largest first. It is empty until five
-/// trials have results that are not all equal. The trials must be those of this space.
+/// Returns each parameter's share of the objective's variation, largest first. The list is empty
+/// until five trials have results that are not all equal. The trials must belong to this space.
 ///
 /// The shares are the total Sobol indices of a Gaussian process, so they include interactions. They add up to 1.
 pub fn importance(space: &Space, trials: &[Trial]) -> Vec<(String, f64)> {
     let cube = Cube::new(space);
     let mut random = Random::new(0, 0);
+
     let mut samples: Vec<_> = trials.iter().filter_map(|trial| cube.sample(trial)).collect();
     // The first trials cover the space best.
     if let Some(later) = samples.get_mut(SAMPLES_MAX / 2..) {
@@ -24,6 +25,7 @@ pub fn importance(space: &Space, trials: &[Trial]) -> Vec<(String, f64)> {
     if samples.len() < SAMPLES_MIN || samples.iter().all(|it| it.loss == samples[0].loss) {
         return Vec::new();
     }
+
     let process = GaussianProcess::fit(&cube, &samples);
     let mut effects = vec![0.0; cube.axes.len()];
     for _ in 0..(4000 / effects.len().max(1)).clamp(100, 500) {
@@ -35,6 +37,7 @@ pub fn importance(space: &Space, trials: &[Trial]) -> Vec<(String, f64)> {
             *effect += (process.mean(&changed) - mean).powi(2);
         }
     }
+
     let total: f64 = effects.iter().sum();
     let shares = space.ranges().keys().cloned().zip(effects.iter().map(|effect| effect / total));
     let mut shares: Vec<_> = shares.filter(|(_, share)| share.is_finite()).collect();

@@ -24,13 +24,14 @@ pub use importance::importance;
 use random::Random;
 use study::Study;
 
-/// The next `count` points, or fewer if all others have been tried. Asking for them one by one gives the
-/// same points, if each is added as a pending trial.
+/// Returns the next `count` points, or fewer if all others have been tried. Requesting them one by
+/// one gives the same points, provided each is added as a pending trial.
 pub fn propose(search: &Search, count: usize) -> Vec<Proposal> {
     let trials_of = |index| search.trials.iter().filter(move |trial| trial.space == index);
     let mut studies: Vec<_> = (search.spaces.iter().enumerate())
         .map(|(index, space)| Study::new(space, trials_of(index), search.seed, index))
         .collect();
+
     let mut proposals = Vec::new();
     while proposals.len() < count {
         let mut random = Random::new(search.seed, (search.trials.len() + proposals.len()) as u64);
@@ -41,13 +42,15 @@ pub fn propose(search: &Search, count: usize) -> Vec<Proposal> {
     proposals
 }
 
-/// The space of the next trial. They take turns, until a Bayesian search has started in all of them.
-/// Then each gets half as many trials as the one with the next better result.
+/// Chooses the space for the next trial. Spaces take turns until a Bayesian search has finished its
+/// initial design in all of them. After that, each space gets half as many trials as the next
+/// better one.
 fn choose(studies: &[Study], method: Method, random: &mut Random) -> Option<usize> {
     let mut open: Vec<_> = (0..studies.len()).filter(|&i| !studies[i].is_exhausted()).collect();
     if method != Method::Bayesian {
         return open.into_iter().min_by_key(|&i| studies[i].trials());
     }
+
     let starting = open.iter().copied().filter(|&i| studies[i].is_starting());
     starting.min_by_key(|&i| studies[i].trials()).or_else(|| {
         random.shuffle(&mut open);

@@ -3,7 +3,7 @@
 pub struct Random(u64);
 
 impl Random {
-    /// One of the independent streams of a seed.
+    /// Creates one of a seed's independent streams.
     pub fn new(seed: u64, stream: u64) -> Self {
         Self(Self(Self(seed).next() ^ stream).next())
     }
@@ -15,7 +15,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// At least 0, and below 1.
+    /// Returns a uniform value in `[0, 1)`.
     pub fn uniform(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }

@@ -1,4 +1,4 @@
-//! The trials of one space, and the choice of the method for its next point.
+//! Tracks the trials in one search space, and picks the method that proposes its next point.
 
 use std::collections::BTreeSet;
 
@@ -9,22 +9,22 @@ use crate::gaussian_process::{GaussianProcess, SAMPLES_MAX};
 use crate::random::Random;
 use crate::{acquisition, basins, tpe};
 
-/// How many random points are drawn before an untried one is looked for in order.
+/// How many random points are drawn before falling back to enumerating untried ones.
 const DRAWS_MAX: usize = 32;
 
 pub struct Study<'a> {
     cube: Cube<'a>,
-    /// How many points the space has, unless it is continuous.
+    /// The number of points in the space. `None` if it is continuous.
     size: Option<u64>,
     seed: u64,
-    /// Failed trials have the worst loss of the others.
+    /// The finished trials. A failed trial gets the worst loss of the others.
     samples: Vec<Sample>,
     pending: Vec<Vec<f64>>,
-    /// The bits of the points that must not be proposed again.
+    /// The keys of the points that must not be proposed again.
     tried: BTreeSet<Vec<u64>>,
     /// The combinations before this one have been tried.
     next_combination: u64,
-    /// Fitted once for all proposals.
+    /// The Gaussian process, fitted once for all proposals.
     process: Option<GaussianProcess>,
 }
 
@@ -45,6 +45,7 @@ impl<'a> Study<'a> {
             next_combination: 0,
             process: None,
         };
+
         let worst = trials.clone().filter_map(cube::loss).reduce(f64::max).unwrap_or(f64::INFINITY);
         for trial in trials {
             let point = study.mark(&trial.values, trial.is_transferred);
@@ -64,7 +65,7 @@ impl<'a> Study<'a> {
         self.size.is_some_and(|size| self.tried.len() as u64 >= size)
     }
 
-    /// Whether its first Latin hypercube is incomplete.
+    /// Returns whether the first Latin hypercube is still incomplete.
     pub fn is_starting(&self) -> bool {
         self.trials() < self.start_size()
     }
@@ -73,19 +74,21 @@ impl<'a> Study<'a> {
         self.samples.iter().map(|sample| sample.loss).fold(f64::INFINITY, f64::min)
     }
 
-    /// A point that is pending from now on. The space must not be exhausted.
+    /// Proposes a point and marks it as pending. The space must not be exhausted.
     pub fn propose(&mut self, method: Method, random: &mut Random) -> Point {
         let wanted = match method {
             Method::Bayesian => Some(self.promising(random)),
             Method::Grid if self.size.is_some() => None,
             Method::Grid | Method::Random => Some(self.cube.random(random)),
         };
+
         let draws = wanted.map(|first| {
             let others = std::iter::repeat_with(|| self.cube.random(random)).take(DRAWS_MAX);
             std::iter::once(first).chain(others).map(|point| self.cube.values(&point))
         });
         let drawn = draws.into_iter().flatten().find(|values| self.is_new(values));
         let values = drawn.unwrap_or_else(|| self.first_untried());
+
         let point = self.mark(&values, false);
         if let Some(process) = &mut self.process {
             process.expect(&point);
@@ -104,10 +107,12 @@ impl<'a> Study<'a> {
         if self.is_starting() || self.samples.len() < self.start_size() / 2 || !has_contrast {
             return self.latin_hypercube(random);
         }
+
         if self.samples.len() > SAMPLES_MAX || self.trials() > 2 * SAMPLES_MAX {
             self.process = None;
             return tpe::propose(&self.cube, &self.samples, &self.pending, &self.tried, random);
         }
+
         let process = self.process.get_or_insert_with(|| {
             let mut process = basins::fit(&self.cube, &self.samples);
             self.pending.iter().for_each(|point| process.expect(point));

@@ -47,6 +47,7 @@ fn a_bayesian_search_finds_the_minimum_beside_trials_that_fail_or_diverge() {
         ..1e-5 => 1e12,
         _ => bowl(it),
     });
+
     assert!(best(&search.trials) < 0.02, "{}", best(&search.trials));
     assert!(search.trials.iter().filter(|trial| cube::loss(trial).is_none()).count() < 8);
 }
@@ -64,6 +65,7 @@ fn a_search_leaves_a_local_minimum_once_it_has_converged() {
         let along = |name| (number(values, name) - centre) / width;
         (-along("x").powi(2) - along("y").powi(2)).exp()
     };
+
     for seed in 0..3 {
         let mut search = Search { seed, ..search(Method::Bayesian, &[&["x=0..1", "y=0..1"]]) };
         run(&mut search, 60, 1, |it| {
@@ -80,6 +82,7 @@ fn many_trials_are_improved_on_and_tell_what_matters() {
     let shares = importance(&search.spaces[0], &search.trials);
     assert_eq!([&shares[0].0, &shares[3].0], ["lr", "unused"]);
     assert!(shares[0].1 > 0.8 && shares[3].1 < 0.001, "{shares:?}");
+
     search.method = Method::Bayesian;
     run(&mut search, 300, 4, bowl);
     assert!(best(&search.trials[200..]) < 0.1 * best(&search.trials[..200]));
@@ -89,6 +92,7 @@ fn many_trials_are_improved_on_and_tell_what_matters() {
 fn parallel_proposals_keep_apart_and_equal_those_made_one_by_one() {
     let mut search = search(Method::Bayesian, &[&["x=0..1", "y=0..1"]]);
     run(&mut search, 8, 1, |it| (9.0 * number(&it.values, "x")).sin() + number(&it.values, "y"));
+
     let together = propose(&search, 5);
     for (index, one) in together.iter().enumerate() {
         assert_eq!(propose(&search, 1), std::slice::from_ref(one));
@@ -111,9 +115,10 @@ fn every_point_of_finite_spaces_is_proposed_once_whatever_the_results() {
         let mut search = Search { seed: seed as u64, ..search(method, &spaces) };
         let mut random = Random::new(search.seed, 0);
         run(&mut search, 100, 1 + seed % 4, |_| odd[random.below(1 + seed / 2)]);
+
         let points: BTreeSet<_> = search.trials.iter().map(|it| (it.space, &it.values)).collect();
         assert_eq!((search.trials.len(), points.len()), (33, 33), "{seed}");
-        assert!(importance(&search.spaces[0], &search.trials).iter().all(|it| it.1 <= 1.0));
+        assert!(importance(&search.spaces[0], &search.trials).iter().all(|(_, share)| *share <= 1.0));
     }
 }
 
@@ -124,6 +129,7 @@ fn a_warm_start_learns_from_trials_with_other_ranges_and_parameters() {
             search(Method::Random, &[&["lr=log:1e-9..1", "depth=int:1..30", "kind=a,b,d"]]);
         run(&mut parent, 60, 60, bowl);
         parent.trials.iter_mut().for_each(|trial| trial.is_transferred = is_transferred);
+
         let ranges = if is_transferred { &MIXED[..3] } else { MIXED };
         let mut search = Search { trials: parent.trials, ..search(Method::Bayesian, &[ranges]) };
         run(&mut search, 66, 1, bowl);

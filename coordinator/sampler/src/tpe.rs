@@ -9,7 +9,8 @@ use crate::random::Random;
 const GOOD_MAX: usize = 25;
 const CANDIDATES: usize = 48;
 
-/// There must be a sample. Pending points count as bad ones, which keeps parallel trials apart.
+/// Proposes the next point. `samples` must not be empty. Pending points count as bad ones, which
+/// keeps parallel trials apart.
 pub fn propose(
     cube: &Cube,
     samples: &[Sample],
@@ -18,33 +19,40 @@ pub fn propose(
     random: &mut Random,
 ) -> Vec<f64> {
     let mut sorted: Vec<_> = samples.iter().collect();
-    // Losses with other data are not comparable, so those trials count only until there are enough others.
+    // Losses on other data are not comparable, so foreign trials count only until this search has
+    // enough of its own.
     let is_foreign = |sample: &Sample| sample.point.last() != Some(&0.0);
     if sorted.iter().filter(|sample| !is_foreign(sample)).count() >= GOOD_MAX {
         sorted.retain(|sample| !is_foreign(sample));
     }
+
     sorted.sort_by(|a, b| a.loss.total_cmp(&b.loss));
     let good_count = sorted.len().div_ceil(10).min(GOOD_MAX);
     let points: Vec<_> = sorted.iter().map(|it| &it.point).chain(pending).collect();
     let (good, bad) = points.split_at(good_count);
+
     let kernel = Kernel::of(cube, good);
-    let mut best = (f64::NEG_INFINITY, cube.random(random));
+    let mut best_score = f64::NEG_INFINITY;
+    let mut best_point = cube.random(random);
     for _ in 0..CANDIDATES {
         // Better trials are chosen more often.
         let centre = good[random.below(good.len()).min(random.below(good.len()))];
         let point = kernel.draw(centre, random);
         let score = kernel.log_density(good, &point) - kernel.log_density(bad, &point);
-        if score > best.0 && !tried.contains(&bits(&point)) {
-            best = (score, point);
+        if score > best_score && !tried.contains(&bits(&point)) {
+            best_score = score;
+            best_point = point;
         }
     }
-    best.1
+    best_point
 }
 
-/// Normal for numbers. A category stays the same, or is drawn anew.
+/// A kernel that is Gaussian on numeric axes. On categorical axes, it keeps the category or redraws
+/// it.
 struct Kernel<'a> {
     cube: &'a Cube<'a>,
-    /// The standard deviation of a number, or the probability that a category is drawn anew.
+    /// For each axis, the standard deviation (numeric) or the probability of a redraw
+    /// (categorical).
     widths: Vec<f64>,
 }
 
@@ -72,7 +80,8 @@ impl<'a> Kernel<'a> {
         })
     }
 
-    /// Up to a constant. The uniform distribution counts as one more centre.
+    /// Returns the log density, up to a constant. The uniform distribution counts as one more
+    /// centre.
     fn log_density(&self, centres: &[&Vec<f64>], point: &[f64]) -> f64 {
         let axes = self.widths.iter().enumerate();
         // For each axis: the height of the kernel at its centre, and at another category.
@@ -84,6 +93,7 @@ impl<'a> Kernel<'a> {
                 _ => (-(width * std::f64::consts::TAU.sqrt()).ln(), None),
             })
             .collect();
+
         let term = |centre: &&Vec<f64>| {
             let along = |(axis, &(same, other)): (usize, &(f64, Option<f64>))| match other {
                 Some(other) if centre[axis] != point[axis] => other,

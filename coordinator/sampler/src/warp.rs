@@ -1,20 +1,24 @@
-//! Monotone transformations of the losses. A few trials that diverge would otherwise hide the differences
-//! between the good ones. The Gaussian process takes the transformation that it explains best.
+//! Monotone transformations of the losses. Without them, a few diverged trials would hide the
+//! differences between the good ones. The Gaussian process uses the transformation with the highest
+//! likelihood.
 
 pub struct Warped {
     pub losses: Vec<f64>,
-    /// The sum of the logarithms of the slopes, which makes likelihoods comparable.
+    /// The log Jacobian of the transformation, which makes likelihoods comparable.
     pub log_slope: f64,
 }
 
-/// The losses themselves, and logarithms of their distance to a bound below or above them. They must not all be equal.
+/// Returns the scaled losses, and the logarithms of their distances to bounds below and above them.
+/// The losses must not all be equal.
 pub fn candidates(losses: &[f64]) -> Vec<Warped> {
     let best = losses.iter().copied().fold(f64::INFINITY, f64::min);
     let worst = losses.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     let scaled: Vec<_> = losses.iter().map(|loss| (loss - best) / (worst - best)).collect();
+
     let mut gaps: Vec<_> = scaled.iter().copied().filter(|gap| *gap > 0.0).collect();
     gaps.sort_by(f64::total_cmp);
     let typical = gaps.get(gaps.len() / 2).map_or(1.0, |gap| gap.max(1e-100));
+
     let logarithm = |sign: f64, end: f64, offset: f64| {
         let logarithms = scaled.iter().map(|loss| (sign * (loss - end) + offset).ln());
         Warped {
@@ -22,6 +26,7 @@ pub fn candidates(losses: &[f64]) -> Vec<Warped> {
             losses: logarithms.map(|logarithm| sign * logarithm).collect(),
         }
     };
+
     let offsets = std::iter::successors(Some(typical * 0.3), |offset| Some(offset * 3.0));
     let below = offsets
         .take_while(|offset| *offset < 3.0)

@@ -1,6 +1,8 @@
-//! Moves records that have ended to the archive, and keeps its segments few. It runs beside the leader, for one term.
+//! Moves ended records to the archive, and keeps the number of segments low. The archiver runs
+//! alongside the leader, for one term.
 //!
-//! Only this task changes the head, one change after another. Segments are rewritten from segments, never from the index.
+//! Only this task changes the archive's *head* (its list of segments), one change at a time.
+//! Segments are rewritten from other segments, never from the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,22 +21,24 @@ use super::segments::{ArchiveError, Segments, blocking, next_batch};
 use crate::leader::leadership::{LeaderInput, Leadership};
 use crate::raft_node::RaftHandle;
 
-/// How often it looks whether it has work.
+/// How often the archiver checks for work.
 const TICK: Duration = Duration::from_secs(1);
-/// How often it looks whether the index has loaded a segment.
+/// How often the archiver checks whether the index has loaded a segment.
 const POLL: Duration = Duration::from_millis(20);
-/// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
-/// After so many transactions, or so many more records and tombstones in Raft, they do not wait for `archive_after`.
+/// After this many transactions, or this many additional records and tombstones in Raft, archiving
+/// does not wait for `archive_after`.
 const MANY: u64 = 5_000;
-/// Time that the other coordinators get to load a batch before it leaves Raft, so that a new leader does not lack it.
+/// How long the other coordinators get to load a batch before it leaves Raft, so that a new leader
+/// already has it.
 const FOLLOWERS_WAIT: Duration = Duration::from_secs(2);
-/// Deleted records stay in the store for so many times `archive_after`, because removing them reads all segments.
+/// Deleted records stay in the store for this multiple of `archive_after`, because purging them
+/// reads all segments.
 const PURGE_AFTER: u32 = 288;
-/// While nothing is archived, the segments are listed after so many times `archive_after`.
+/// While nothing is being archived, the segments are checked at this multiple of `archive_after`.
 const MAINTAIN_AFTER: u32 = 12;
 
-/// What the leader needs to archive records.
+/// The leader's background task that archives records.
 #[derive(Clone)]
 pub(crate) struct Archiver {
     pub(crate) raft: RaftHandle,
@@ -54,6 +58,7 @@ impl Archiver {
         let (mut since, mut marked) = (Instant::now(), applied());
         let (mut left, mut is_due, mut reported) = (0, false, String::new());
         let mut maintained = None::<Instant>;
+
         loop {
             let (recent, count) = (applied(), self.raft.records().count_all());
             tokio::time::sleep(TICK.min(self.after).max(POLL)).await;
@@ -61,16 +66,20 @@ impl Archiver {
             if !(is_due || is_many || since.elapsed() >= self.after || self.loader.has_failed()) {
                 continue;
             }
+
             let version = if is_many { recent } else { marked };
             (since, marked) = (Instant::now(), applied());
             let moved = self.round(leadership, version).await;
-            // Only this is repeated soon. While segments cannot be merged, they should stay few.
+            // Only archiving is retried soon. Extra rounds after a failed merge would add segments
+            // that cannot be merged.
             is_due = moved.is_err();
             left = self.raft.records().count_all();
+
             let pause = self.after.saturating_mul(MAINTAIN_AFTER);
             if matches!(moved, Ok(false)) && maintained.is_some_and(|at| at.elapsed() < pause) {
                 continue;
             }
+
             let done = async { self.maintain(leadership, moved?).await }.await;
             maintained = done.is_ok().then(Instant::now);
             let failure = done.err().map(|error| error.to_string()).unwrap_or_default();
@@ -84,12 +93,14 @@ impl Archiver {
         }
     }
 
-    /// Archives what has ended and has not changed since `version`. True if it has written a segment.
+    /// Archives the ended records that have not changed since `version`. Returns whether a segment
+    /// was written.
     async fn round(&self, leadership: &Leadership, version: u64) -> Result<bool, ArchiveError> {
         self.loaded(leadership).await?;
         let records = self.raft.records();
         let ended = blocking(move || coordinator_core::archive::ended(&records, version)).await?;
         let mut entries = ended.into_iter().filter_map(entry);
+
         let (mut has_written, mut written) = (false, Vec::new());
         loop {
             let batch = next_batch(&mut entries);
@@ -99,6 +110,7 @@ impl Archiver {
             written.push(batch.iter().map(|it| (key(it), it.version)).collect());
             has_written |= self.append(leadership, batch).await?;
         }
+
         if has_written && !self.others().is_empty() {
             tokio::time::sleep(FOLLOWERS_WAIT).await;
         }
@@ -108,7 +120,8 @@ impl Archiver {
         Ok(has_written)
     }
 
-    /// Looks after the segments. The index would hide that one is missing until it is built again.
+    /// Compacts the segments and checks that all exist. A missing segment would otherwise go
+    /// unnoticed until the index is rebuilt.
     async fn maintain(&self, leadership: &Leadership, has_grown: bool) -> Result<(), ArchiveError> {
         if self.head().segments.is_empty() {
             return Ok(());
@@ -118,7 +131,7 @@ impl Archiver {
         self.segments().check_present(&self.head()).await
     }
 
-    /// Writes those of the records that the archive lacks, if there are any.
+    /// Writes the records that the archive does not have yet, and returns whether there were any.
     async fn append(
         &self,
         leadership: &Leadership,
@@ -134,12 +147,14 @@ impl Archiver {
         if batch.is_empty() {
             return Ok(false);
         }
+
         if !self.loader.index.has_room() {
             return Err(ArchiveError::other("the disk has no room for the index"));
         }
         for node in self.others() {
             self.segments().check_witness(node).await?;
         }
+
         let keys = batch.iter().map(key).collect();
         let head = self.segments().append(&self.head(), batch).await?;
         commit(leadership, Archiving::Record { head, batch: keys }).await?;
@@ -160,7 +175,8 @@ impl Archiver {
         Ok(())
     }
 
-    /// Replaces a segment that a user has given up by an empty one. False if there is none.
+    /// Replaces a segment that a user has marked as lost with an empty one. Returns `false` if
+    /// there is no such segment.
     async fn give_up(&self, leadership: &Leadership) -> Result<bool, ArchiveError> {
         let mut head = self.head();
         let Some((at, cause)) = self.segments().given_up(&head).await? else { return Ok(false) };
@@ -170,17 +186,19 @@ impl Archiver {
         commit(leadership, Archiving::Record { head, batch: Vec::new() }).await.map(|()| true)
     }
 
-    /// Merges small segments, and removes deleted records and the objects that no head names.
+    /// Merges small segments, and removes deleted records and the objects that the head no longer
+    /// lists.
     async fn compact(&self, leadership: &Leadership, has_grown: bool) -> Result<(), ArchiveError> {
         let former = self.head();
         let mut head = former.clone();
         let oldest = head.segments.iter().filter_map(|segment| segment.deleted_ms).min();
         let age = oldest.map(|ms| Duration::from_millis(api::now_ms().saturating_sub(ms)));
-        // Not just after a batch, which another coordinator may still be loading.
+        // Wait longer right after a new batch, which another coordinator may still be loading.
         let wait = self.after.saturating_mul(PURGE_AFTER * (1 + u32::from(has_grown)));
         if age.is_some_and(|age| age >= wait) {
             self.purge(&mut head).await?;
         }
+
         while let Some(run) = head.to_merge() {
             let merged = self.merge(&head, run.clone()).await?;
             head.segments.splice(run, [merged]);
@@ -188,6 +206,7 @@ impl Archiver {
         if head == former {
             return Ok(());
         }
+
         let listed = self.segments().list(&head).await?;
         commit(leadership, Archiving::Record { head: head.clone(), batch: Vec::new() }).await?;
         self.segments().delete_others(&head, listed).await
@@ -199,12 +218,13 @@ impl Archiver {
             let entries = self.segments().read(head, segment).await?;
             newest.extend(entries.into_iter().map(|entry| (key(&entry), entry)));
         }
+
         let deleted_ms = head.segments[run.clone()].iter().filter_map(|it| it.deleted_ms).min();
         let like = Segment { deleted_ms, ..head.segments[run.end - 1].clone() };
         self.segments().write(head, &like, newest.into_values().collect()).await
     }
 
-    /// Rewrites the segments without tombstones, and without what these hide.
+    /// Rewrites the segments without tombstones and the records that they delete.
     async fn purge(&self, head: &mut Head) -> Result<(), ArchiveError> {
         let mut deleted = BTreeSet::new();
         for at in (0..head.segments.len()).rev() {
@@ -212,6 +232,7 @@ impl Archiver {
             if deleted.is_empty() && segment.deleted_ms.is_none() {
                 continue;
             }
+
             let mut entries = self.segments().read(head, segment).await?;
             let all = entries.len();
             deleted.extend(entries.iter().filter(|entry| entry.record.is_none()).map(key));
@@ -222,6 +243,7 @@ impl Archiver {
                 head.segments[at] = written;
             }
         }
+
         info!(records = deleted.len(), "removed deleted records from the archive");
         Ok(())
     }
@@ -239,7 +261,8 @@ impl Archiver {
     }
 }
 
-/// Without a time limit: the next change must not begin while this one may still be committed.
+/// Commits an archiving step. There is no timeout, because the next change must not begin while
+/// this one may still be committed.
 async fn commit(leadership: &Leadership, step: Archiving) -> Result<(), ArchiveError> {
     let (reply, done) = oneshot::channel();
     let _ = leadership.inputs.send(LeaderInput::Archive { step, reply }).await;
@@ -250,7 +273,8 @@ fn key(entry: &Entry) -> RecordKey {
     RecordKey::new(&entry.kind, &entry.id)
 }
 
-/// A record that is not JSON stays in Raft.
+/// Converts a record to a segment entry. Returns `None` for a record that is not JSON, which stays
+/// in Raft.
 fn entry((RecordKey { kind, id }, found): (RecordKey, Versioned)) -> Option<Entry> {
     let record = (!found.is_tombstone()).then(|| serde_json::from_slice(&found.json));
     Some(Entry { kind, id, version: found.version, record: record.transpose().ok()? })

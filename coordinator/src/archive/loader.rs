@@ -1,4 +1,5 @@
-//! Loads the segments that the head names into this coordinator's index, and reads the index for the core.
+//! Loads the segments listed in the archive's head into this coordinator's index, and serves the
+//! decision core's archive reads from that index.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -16,20 +17,19 @@ use super::segments::{ArchiveError, Segments, blocking};
 use crate::index::Index;
 use crate::raft_node::RaftHandle;
 
-/// How often the head is looked at.
+/// How often the loader checks the head for new segments.
 const POLL: Duration = Duration::from_millis(100);
-/// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(1);
-/// The id of the [`Loaded`] in the index.
+/// The id of the [`LoadState`] record in the index.
 const LOADED: &str = "loaded";
 
-/// What an index says about the last segment that it has loaded.
+/// The index's record of the last segment that it loaded.
 #[derive(Serialize, Deserialize)]
 struct Loaded {
     mark: String,
-    /// That of the head at that time.
+    /// The head's purge position when the segment was loaded.
     purged: u64,
-    /// The same.
+    /// The head's store move counter when the segment was loaded.
     #[serde(default)]
     moved: u64,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Loader {
     pub(super) segments: Segments,
     /// Whether the index is known to belong to this cluster's history.
     is_checked: Mutex<bool>,
-    /// Why the last attempt has failed; empty: it has not.
+    /// The error from the last load attempt. Empty if that attempt succeeded.
     failure: Mutex<String>,
 }
 
@@ -49,7 +49,8 @@ impl Loader {
         Arc::new(Self { index, segments, is_checked: Mutex::default(), failure: Mutex::default() })
     }
 
-    /// Runs until `shutdown`. `witnesses`: whether it may tell other coordinators that it has their store.
+    /// Runs until `shutdown`. With `writes_witness`, it also writes an object that shows the other
+    /// coordinators that this one shares their store.
     pub(crate) async fn run(
         self: Arc<Self>,
         raft: RaftHandle,
@@ -64,11 +65,12 @@ impl Loader {
                 tokio::time::sleep(10 * RETRY).await;
             }
         };
+
         shutdown.run_until_cancelled(async { tokio::join!(witness, self.follow(&raft)) }).await;
     }
 
     async fn follow(self: &Arc<Self>, raft: &RaftHandle) {
-        // Since when records are missing.
+        // When the index began to lack needed records.
         let mut behind: Option<Instant> = None;
         let mut reported = String::new();
         loop {
@@ -80,14 +82,17 @@ impl Loader {
                 let seconds = format!("{:.1}", since.elapsed().as_secs_f64());
                 info!(%seconds, "the index has all archived records");
             }
+
             let loaded = self.load_next(&head).await;
-            // A segment that was merged meanwhile is not missing.
+            // A segment that was merged in the meantime is not really missing.
             if loaded.is_err() && *raft.records().head() != head {
                 continue;
             }
+
             let failure = loaded.as_ref().err().map(ToString::to_string).unwrap_or_default();
             let former = std::mem::replace(&mut *lock(&self.failure), failure.clone());
-            // A coordinator that starts has an old head at first, whose segments may have been merged since.
+            // A starting coordinator has an old head at first, whose segments may have been merged
+            // since.
             let status = raft.status();
             let is_sure = status.is_leader || (former == failure && status.leader.is_some());
             if loaded.is_ok() {
@@ -97,6 +102,7 @@ impl Loader {
                 reported.clone_from(&failure);
                 self.index.stalls(failure);
             }
+
             match loaded {
                 Ok(true) if behind.is_some() => {
                     let (position, last) = (self.index.position(), head.last());
@@ -109,15 +115,17 @@ impl Loader {
         }
     }
 
-    /// False if there is nothing to load.
+    /// Loads the next segment. Returns `false` if there is nothing to load.
     async fn load_next(self: &Arc<Self>, head: &Arc<Head>) -> Result<bool, ArchiveError> {
         if !self.check(head, false).await? {
             return Ok(false);
         }
+
         let from = self.index.position();
         let Some(segment) = head.segments.iter().find(|segment| segment.last > from) else {
             return Ok(false);
         };
+
         let entries = self.segments.read(head, segment).await?;
         let (this, segment, head) = (Arc::clone(self), segment.clone(), Arc::clone(head));
         blocking(move || this.load(from, segment, &head, entries)).await?.map(|()| true)
@@ -130,10 +138,11 @@ impl Loader {
         &Head { purged, moved, .. }: &Head,
         entries: Vec<Entry>,
     ) -> Result<(), ArchiveError> {
-        // It would keep records whose tombstones are gone.
+        // An index from before the last purge would keep records whose tombstones are gone.
         if (1..purged).contains(&from) && self.loaded().is_none_or(|it| it.purged != purged) {
             return self.index.clear().map_err(ArchiveError::other);
         }
+
         let json =
             serde_json::to_vec(&Loaded { mark, purged, moved }).map_err(ArchiveError::other)?;
         let loaded = Versioned { version: last, json: json.into() };
@@ -149,8 +158,9 @@ impl Loader {
         serde_json::from_slice(&self.index.get(KIND_ARCHIVE, LOADED).ok()??.json).ok()
     }
 
-    /// Empties an index that cannot be shown to be of this history, for example after a backup was restored. False: it is
-    /// too early to tell, because a coordinator that starts has an older head at first. `is_newest`: this head is not.
+    /// Clears the index unless it provably belongs to this history, which it may not after a backup
+    /// is restored. Returns `false` if it is too early to tell, because a starting coordinator has
+    /// an old head at first. `is_newest` asserts that `head` is current.
     pub(crate) async fn check(
         self: &Arc<Self>,
         head: &Arc<Head>,
@@ -160,21 +170,25 @@ impl Loader {
             let (this, moved) = (Arc::clone(self), head.moved);
             blocking(move || this.forget_former_addresses(moved)).await??;
         }
+
         if self.is_checked.try_lock().is_ok_and(|is_checked| *is_checked) {
             return Ok(true);
         }
+
         let (this, head) = (Arc::clone(self), Arc::clone(head));
         let check = move || {
             let (mut is_checked, position) = (lock(&this.is_checked), this.index.position());
             if *is_checked || (position > head.last() && !is_newest) {
                 return Ok(*is_checked);
             }
+
             let mark = this.loaded().map(|loaded| loaded.mark);
             let is_it = |it: &Segment| it.last == position && mark.as_ref() == Some(&it.mark);
             if position > 0 && !head.segments.iter().any(is_it) {
                 info!("the index does not end with a segment of the archive, so it is built again");
                 this.index.clear().map_err(ArchiveError::other)?;
             }
+
             *is_checked = true;
             Ok(true)
         };

@@ -11,16 +11,16 @@ use store::{Store, StoreError};
 
 use crate::leader::attempts::{AttemptError, in_time};
 
-/// Longest request to the store.
+/// The timeout for one store request.
 const STORE_WAIT: Duration = Duration::from_secs(120);
-/// An object with this behind the key of a segment says that a user has given the segment up.
+/// A user marks a segment as lost by creating an object with the segment's key plus this suffix.
 const LOST: &str = ".lost";
-/// A batch ends after so many records, which leave Raft in one transaction.
+/// The most records in a batch. A batch leaves Raft in one transaction.
 const BATCH_RECORDS: usize = 8_000;
-/// Or after so many bytes.
+/// The size at which a batch ends early.
 const BATCH_BYTES: u64 = 8 << 20;
 
-/// Why records do not move to the archive or from it.
+/// An error from reading or writing the archive.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ArchiveError {
     #[error(transparent)]
@@ -39,14 +39,14 @@ impl ArchiveError {
     }
 }
 
-/// Does slow work that blocks.
+/// Runs slow, blocking work on a separate thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ArchiveError> {
     tokio::task::spawn_blocking(work).await.map_err(ArchiveError::other)
 }
 
-/// Takes as many entries as belong into one batch.
+/// Takes as many entries as fit in one batch.
 pub(super) fn next_batch(entries: &mut impl Iterator<Item = Entry>) -> Vec<Entry> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < BATCH_RECORDS
@@ -59,7 +59,7 @@ pub(super) fn next_batch(entries: &mut impl Iterator<Item = Entry>) -> Vec<Entry
     batch
 }
 
-/// The entries with the addresses of the present store.
+/// Rewrites the URIs in `entries` so that they point to the current store.
 fn moved(mut entries: Vec<Entry>, moves: &[Move]) -> Vec<Entry> {
     for mover in moves.iter().map(Move::mover) {
         for Entry { kind, record, .. } in &mut entries {
@@ -72,12 +72,12 @@ fn moved(mut entries: Vec<Entry>, moves: &[Move]) -> Vec<Entry> {
     entries
 }
 
-/// The segments in a store.
+/// The archive's segments in an object store.
 #[derive(Clone, Debug)]
 pub(crate) struct Segments(pub(crate) Store);
 
 impl Segments {
-    /// Writes the next batch, and returns the head that has it.
+    /// Writes the next batch, and returns a new head that includes it.
     pub(super) async fn append(
         &self,
         head: &Head,
@@ -88,6 +88,7 @@ impl Segments {
             head.folder = store::nonce();
         }
         head.kinds.extend(batch.iter().map(|entry| entry.kind.clone()));
+
         let deleted_ms = Some(api::now_ms());
         let (last, nonce, mark) = (head.last() + 1, String::new(), store::nonce());
         let like = Segment { last, nonce, mark, bytes: 0, deleted_ms, moves: Vec::new() };
@@ -96,8 +97,8 @@ impl Segments {
         Ok(head)
     }
 
-    /// Writes a segment that takes the place of `like`. Its key is new, so that neither a former leader nor a request
-    /// that has timed out can overwrite a segment that counts.
+    /// Writes a segment that replaces `template`. The key is always new, so that neither a deposed
+    /// leader nor a timed-out request can overwrite a live segment.
     pub(super) async fn write(
         &self,
         head: &Head,
@@ -109,18 +110,21 @@ impl Segments {
             nonce: store::nonce(),
             bytes: entries.iter().map(Entry::bytes).sum(),
             deleted_ms: like.deleted_ms.filter(|_| has_tombstones),
-            // They were carried out when the entries were read.
+            // The moves were applied when the entries were read.
             moves: Vec::new(),
             ..like.clone()
         };
-        let (key, own) = (key(head, &segment), key(head, &segment));
-        let bytes = blocking(move || format::encode(&own, &entries)).await?;
+
+        let object_key = key(head, &segment);
+        let owned_key = object_key.clone();
+        let bytes = blocking(move || format::encode(&owned_key, &entries)).await?;
         let bytes = bytes.map_err(ArchiveError::other)?;
         in_time(STORE_WAIT, self.0.check_key()).await?;
-        in_time(STORE_WAIT, self.0.put(&key, bytes.clone().into())).await?;
-        // Once the head names it, every coordinator must be able to load it.
-        if in_time(STORE_WAIT, self.0.get_bounded(&key, SEGMENT_BYTES_MAX)).await? != bytes {
-            return Err(ArchiveError::Other(format!("`{key}` is not what was just written")));
+        in_time(STORE_WAIT, self.0.put(&object_key, bytes.clone().into())).await?;
+
+        // Read the segment back: once the head lists it, every coordinator must be able to load it.
+        if in_time(STORE_WAIT, self.0.get_bounded(&object_key, SEGMENT_BYTES_MAX)).await? != bytes {
+            return Err(ArchiveError::Other(format!("`{object_key}` is not what was just written")));
         }
         Ok(segment)
     }
@@ -130,9 +134,11 @@ impl Segments {
         head: &Head,
         segment: &Segment,
     ) -> Result<Vec<Entry>, ArchiveError> {
-        let (key, own) = (key(head, segment), key(head, segment));
+        let key = key(head, segment);
+        let owned_key = key.clone();
         let moves = segment.moves.clone();
-        let decode = move |bytes: &[u8]| format::decode(&own, bytes).map(|all| moved(all, &moves));
+        let decode = move |bytes: &[u8]| format::decode(&owned_key, bytes).map(|entries| moved(entries, &moves));
+
         let cause = match in_time(STORE_WAIT, self.0.get_bounded(&key, SEGMENT_BYTES_MAX)).await {
             Ok(bytes) => match blocking(move || decode(&bytes)).await? {
                 Ok(entries) => return Ok(entries),
@@ -151,13 +157,13 @@ impl Segments {
         Err(ArchiveError::Unreadable { key, cause })
     }
 
-    /// The keys of all objects in the folder of the segments.
+    /// Returns the keys of all objects in the segment folder.
     pub(super) async fn list(&self, head: &Head) -> Result<BTreeSet<String>, ArchiveError> {
         let found = in_time(STORE_WAIT, self.0.list(&format::folder(&head.folder))).await?;
         Ok(found.into_iter().map(|object| object.key).collect())
     }
 
-    /// Whether the store has all segments.
+    /// Checks that the store has all segments.
     pub(super) async fn check_present(&self, head: &Head) -> Result<(), ArchiveError> {
         let listed = self.list(head).await?;
         match head.segments.iter().find(|segment| !listed.contains(&key(head, segment))) {
@@ -166,7 +172,8 @@ impl Segments {
         }
     }
 
-    /// The position of a segment that a user has given up, and why it cannot be read.
+    /// Returns the index of a segment that a user has marked as lost, and the reason that it cannot
+    /// be read.
     pub(super) async fn given_up(
         &self,
         head: &Head,
@@ -182,8 +189,8 @@ impl Segments {
         Ok(None)
     }
 
-    /// Deletes listed objects that the head does not name. The head must have been committed after the listing, so that
-    /// no later leader has written one of them.
+    /// Deletes the listed objects that the head does not reference. The head must have been
+    /// committed after the listing, which proves that no later leader wrote any of them.
     pub(super) async fn delete_others(
         &self,
         head: &Head,
@@ -192,20 +199,22 @@ impl Segments {
         for segment in &head.segments {
             listed.remove(&key(head, segment));
         }
-        // Later ones may be the only copy, if the coordinators were restored from an older backup than the store.
+        // Later segments may be the only copy, if the coordinators were restored from an older
+        // backup than the store.
         listed.retain(|key| format::last_of(key).is_some_and(|it| it <= head.last()));
         Ok(in_time(STORE_WAIT, self.0.delete_all(Vec::from_iter(listed))).await?)
     }
 
-    /// Shows the other coordinators that this one has their store.
+    /// Writes a witness object, which shows the other coordinators that this one shares their
+    /// store.
     pub(super) async fn witness(&self, node: NodeId) -> Result<(), ArchiveError> {
         let content = node.to_string().into();
-        // An existing one may be another cluster's.
+        // An existing witness may belong to another cluster.
         in_time(STORE_WAIT, self.0.put_if_absent(&format::witness(node), content)).await?;
         Ok(())
     }
 
-    /// Whether another coordinator could load what this one writes.
+    /// Checks that coordinator `node` could load what this one writes.
     pub(super) async fn check_witness(&self, node: NodeId) -> Result<(), ArchiveError> {
         match in_time(STORE_WAIT, self.0.size(&format::witness(node))).await {
             Err(AttemptError::Store(error)) if error.is_not_found() => {

@@ -1,4 +1,5 @@
-//! The chain of the audit log: JSON lines, each with the SHA-256 of the line before it. It does no input or output.
+//! The audit log's hash chain: JSON lines, each with the SHA-256 of the previous line. This module
+//! does no I/O.
 
 use api::audit::{Entry, Event, Link};
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use sha2::{Digest, Sha256};
 struct Line {
     #[serde(flatten)]
     entry: Entry,
-    /// Empty in the first line.
+    /// The previous line's hash. Empty in the first line.
     previous: String,
 }
 
@@ -20,7 +21,7 @@ fn lines(object: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     object.split(|byte| *byte == b'\n').filter(|line| !line.is_empty())
 }
 
-/// The lines that follow `last`, which then is the last of these.
+/// Encodes `events` as the lines that follow `last`, and advances `last` to the final one.
 pub(super) fn extend(last: &mut Link, events: impl IntoIterator<Item = Event>) -> Vec<u8> {
     let mut object = Vec::new();
     for event in events {
@@ -34,7 +35,8 @@ pub(super) fn extend(last: &mut Link, events: impl IntoIterator<Item = Event>) -
     object
 }
 
-/// The last link and the events of an object, if it has some and they follow `last`.
+/// Returns an object's last link and its events, if it is not empty and continues the chain from
+/// `last`.
 pub(super) fn follow(last: &Link, object: &[u8]) -> Option<(Link, Vec<Event>)> {
     let (mut last, mut events) = (last.clone(), Vec::new());
     for line in lines(object) {
@@ -48,7 +50,7 @@ pub(super) fn follow(last: &Link, object: &[u8]) -> Option<(Link, Vec<Event>)> {
     (!events.is_empty()).then_some((last, events))
 }
 
-/// The beginning of an object, without the entries after `number`.
+/// Returns the start of an object, without the entries after `number`.
 pub(super) fn up_to(number: u64, object: &[u8]) -> &[u8] {
     let is_before = |line: &&[u8]| {
         !serde_json::from_slice::<Line>(line).is_ok_and(|line| line.entry.number > number)
@@ -65,7 +67,7 @@ pub(super) struct Walk {
 }
 
 impl Walk {
-    /// The entries of the next object, the newest first.
+    /// Verifies the next object, and returns its entries, newest first.
     pub(super) fn read(&mut self, key: &str, object: &[u8]) -> Vec<Entry> {
         let mut entries = Vec::new();
         for line in lines(object).rev() {
@@ -80,6 +82,7 @@ impl Walk {
                     .push(format!("`{key}` has an entry {found} that does not belong there"));
                 continue;
             }
+
             self.skip_to(entry.number);
             if !self.expected.hash.is_empty() && self.expected.hash != hash(line) {
                 self.problems
@@ -91,7 +94,7 @@ impl Walk {
         entries
     }
 
-    /// Notes that the entries after `number` were not found.
+    /// Reports the entries after `number` as missing, and skips them.
     pub(super) fn skip_to(&mut self, number: u64) {
         let (first, last) = (number + 1, self.expected.number);
         if first <= last {
@@ -132,11 +135,13 @@ mod tests {
         assert_eq!(problems(&head, &object), [""; 0]);
         assert_eq!(follow(&Link::default(), &object), Some((head.clone(), events("a b c"))));
         assert_eq!(follow(&head, &object), None);
+
         for at in 0..object.len() {
             let mut changed = object.clone();
             changed[at] ^= 1;
             assert_ne!(problems(&head, &changed), [""; 0], "byte {at}");
         }
+
         let all: Vec<&[u8]> = lines(&object).collect();
         for (order, expected) in [
             (&[0, 1][..], "entry 3 is missing"),
@@ -149,7 +154,8 @@ mod tests {
             let object = Vec::from_iter(order.iter().map(|at| all[*at])).join(&b'\n');
             assert_eq!(problems(&head, &object)[0], expected);
         }
-        // Whoever computes all hashes again cannot change the head.
+
+        // An attacker who recomputes all hashes still cannot change the head.
         let forged = extend(&mut Link::default(), events("x b c"));
         assert_eq!(problems(&head, &forged), ["entry 3 in `k`, or one before it, was changed"]);
     }

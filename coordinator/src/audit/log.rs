@@ -1,7 +1,8 @@
-//! Moves the pending events to the store, and reads the log. Only the leader does either.
+//! Flushes pending audit events to the store, and reads the audit log. Only the leader does either.
 //!
-//! An object is named after the number of its first entry, and is written only if absent. If it exists, a former leader has
-//! written it, or the cluster did before it was restored from a backup. The chain then continues after that object.
+//! An object is named after the number of its first entry, and is written only if absent. If it
+//! already exists, a previous leader wrote it, or the cluster did before it was restored from a
+//! backup. The chain then continues after that object.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,23 +27,26 @@ const KIND_HEAD: &str = "audit-head";
 const HEAD: &str = "head";
 /// The action of an entry about the log itself.
 const NOTE: &str = "audit";
-/// Events are moved when there are so many, and a folder has the objects that begin within so many entries.
+/// The number of pending events that triggers a flush. Objects are also grouped into one folder per
+/// this many entries.
 const ENTRIES: u64 = 1_000;
-/// Otherwise they are moved after this time, so that a year has few objects.
+/// Fewer events are flushed once the oldest reaches this age, which keeps the number of objects per
+/// year low.
 const AGE_MS: u64 = 600_000;
 const POLL: Duration = Duration::from_secs(1);
 /// Far more than the largest object that is written.
 const OBJECT_BYTES_MAX: u64 = 64 << 20;
-/// Longest request to the store. Clients wait for 20 seconds.
+/// The timeout for one store request. Clients wait for 20 seconds.
 const STORE_WAIT: Duration = Duration::from_secs(15);
-/// A page ends after this time, or with so many entries or problems.
+/// A page ends after this time, or once it has `PAGE_MAX` entries or problems.
 const PAGE_TIME: Duration = Duration::from_secs(3);
 const PAGE_MAX: usize = 5_000;
 const READS_AT_ONCE: usize = 8;
-/// Events reach the leader late, and clocks differ. A search reads so far beyond its first time.
+/// How far a search reads back beyond its start time, because events reach the leader late and
+/// clocks differ.
 const DISORDER_MS: u64 = 86_400_000;
 
-/// Where the log is in the store, and its last entry there.
+/// The log's location in the store, and the last entry stored there.
 #[derive(Default, Serialize, Deserialize)]
 struct Head {
     /// Random, because clusters may share a store.
@@ -72,18 +76,19 @@ impl Head {
     }
 }
 
-/// Gives the log a folder, unless it has one. That is part of the first change, so that every backup names it.
+/// Returns the write that assigns the log a folder, unless it has one. This is part of the first
+/// change, so that every backup names the folder.
 pub(super) fn name_folder(records: &Records) -> Option<Write> {
     let new = || Head { folder: store::nonce(), last: Link::default() }.write();
     records.get_live(KIND_HEAD, HEAD).is_none().then(new)
 }
 
-/// The log, for one coordinator.
+/// One coordinator's handle on the audit log.
 #[derive(Clone)]
 pub(crate) struct AuditLog {
     store: Store,
     raft: RaftHandle,
-    /// False: the cluster is only there to be read.
+    /// `false` if the cluster is read-only.
     writes: bool,
     moving: Arc<Mutex<()>>,
 }
@@ -93,7 +98,7 @@ impl AuditLog {
         Self { store, raft, writes, moving: Arc::default() }
     }
 
-    /// Moves events when they are due, until the term ends.
+    /// Spawns a task that flushes events when they are due, until the term ends.
     pub(crate) fn lead(&self, leadership: Leadership) {
         let (log, over) = (self.clone(), leadership.over.clone());
         tokio::spawn(over.run_until_cancelled_owned(async move {
@@ -121,14 +126,16 @@ impl AuditLog {
             || pending::count(&records) >= ENTRIES
     }
 
-    /// Takes one step towards the oldest pending events being in the store.
+    /// Makes one attempt to flush the oldest pending events to the store.
     async fn move_some(&self, leadership: &Leadership) -> Result<(), String> {
         let _moving = self.moving.lock().await;
         let commit = async |writes: Vec<Write>, events: Vec<Event>| {
             leadership.audit(writes, events).await.map_err(|status| status.message().to_owned())
         };
-        // An earlier step whose caller has left may not be committed yet.
+
+        // An earlier flush whose caller has gone away may not be committed yet.
         commit(Vec::new(), Vec::new()).await?;
+
         let records = self.raft.records();
         let mut head = Head::of(&records)?;
         let (mut batches, mut count) = (Vec::new(), 0);
@@ -143,6 +150,7 @@ impl AuditLog {
         if batches.is_empty() {
             return Ok(());
         }
+
         let note = self.store_events(&mut head, &mut batches).await.map_err(|it| it.to_string())?;
         let notes = Vec::from_iter(note.map(|(key, detail)| {
             Event::new(Who::unknown("cluster", ""), Outcome::Changed, NOTE, &key, &detail)
@@ -151,8 +159,9 @@ impl AuditLog {
         commit(deletions.chain([head.write()]).collect(), notes).await
     }
 
-    /// Writes the next object, or takes over the one that is there. Keeps the batches that are in it. Returns its key and a
-    /// note if it was not as expected.
+    /// Writes the next object, or adopts the one that already exists, and trims `batches` to those
+    /// that the object contains. If the object was unexpected, returns a key and a note for the
+    /// log.
     async fn store_events(
         &self,
         head: &mut Head,
@@ -161,11 +170,13 @@ impl AuditLog {
         let (key, mut last) = (head.key(head.last.number + 1), head.last.clone());
         let events = batches.iter().flat_map(|(_, events)| events).cloned();
         let object = chain::extend(&mut last, events.collect::<Vec<_>>());
+
         in_time(STORE_WAIT, self.store.check_key_once()).await?;
         if in_time(STORE_WAIT, self.store.put_if_absent(&key, object.clone().into())).await? {
             head.last = last;
             return Ok(None);
         }
+
         let found = in_time(STORE_WAIT, self.store.get_bounded(&key, OBJECT_BYTES_MAX)).await?;
         let Some((end, events)) = chain::follow(&head.last, &found) else {
             let aside = format!("{key}.foreign-{}", store::nonce());
@@ -177,11 +188,13 @@ impl AuditLog {
                 "an object that does not continue the log was moved here".into(),
             )));
         };
+
         let (mut rest, mut known) = (&events[..], 0);
-        while let Some(after) = batches.get(known).and_then(|it| rest.strip_prefix(&it.1[..])) {
+        while let Some(after) = batches.get(known).and_then(|(_, batch)| rest.strip_prefix(&batch[..])) {
             (rest, known) = (after, known + 1);
         }
         batches.truncate(known);
+
         let (first, number) = (end.number + 1 - rest.len() as u64, end.number);
         head.last = end;
         let note = format!(
@@ -191,7 +204,7 @@ impl AuditLog {
         Ok((!rest.is_empty()).then_some((key, note)))
     }
 
-    /// Answers a client.
+    /// Returns one page of the log for a client, newest entries first.
     pub(crate) async fn page(
         &self,
         leadership: &Leadership,
@@ -200,6 +213,7 @@ impl AuditLog {
         let failed = |why: String| Status::unavailable(format!("cannot read the audit log: {why}"));
         let Request { search, from } = request;
         let began = Instant::now();
+
         if search.is_none() && from.is_none() && self.writes {
             let newest = pending::read(&self.raft.records()).last().and_then(Result::ok);
             while let Some((key, _)) = &newest
@@ -209,6 +223,7 @@ impl AuditLog {
                 self.move_some(leadership).await.map_err(failed)?;
             }
         }
+
         let records = self.raft.records();
         let head = Head::of(&records).map_err(failed)?;
         let is_wanted = |entry: &Entry| match search {
@@ -216,6 +231,7 @@ impl AuditLog {
             None => entry.event.outcome == Outcome::Changed && entry.event.action == NOTE,
         };
         let limit = search.as_ref().map_or(PAGE_MAX, |it| it.limit.min(PAGE_MAX));
+
         let mut page = Page { head: head.last.clone(), ..Page::default() };
         let mut expected = from.clone().unwrap_or_default();
         if from.is_none() || expected.number > head.last.number {
@@ -229,6 +245,7 @@ impl AuditLog {
                     }
                 }
             }
+
             page.entries.reverse();
             if let Some(next) = page.entries.get(limit) {
                 page.next = Some(Link { number: next.number, hash: String::new() });
@@ -237,12 +254,15 @@ impl AuditLog {
             }
             expected = head.last.clone();
         }
+
         let after = search.as_ref().and_then(|it| it.after).unwrap_or(0);
         if expected.number <= after {
             return Ok(page);
         }
+
         let since_ms = search.as_ref().map_or(0, |it| it.since_ms.saturating_sub(DISORDER_MS));
-        // If its entries were moved since the previous page, the object may have later ones.
+        // If the cursor's entry was flushed since the previous page, its object may also hold later
+        // entries.
         let newest = expected.number;
         let mut walk = Walk { expected, problems: Vec::new() };
         let mut is_inside = from.as_ref().is_some_and(|it| it.hash.is_empty());
@@ -252,6 +272,7 @@ impl AuditLog {
             let keys = listed.into_iter().rev().map(|object| object.key);
             let keys: Vec<String> =
                 keys.filter(|key| key.ends_with(".jsonl") && *key <= head.key(newest)).collect();
+
             let store = self.store.clone();
             let read = move |key: String| {
                 let store = store.clone();
@@ -272,16 +293,20 @@ impl AuditLog {
                     }
                     Err(error) => return Err(failed(error.to_string())),
                 };
-                if entries.iter().map(|it| it.event.time_ms).max().is_some_and(|it| it < since_ms) {
+
+                let latest_ms = entries.iter().map(|entry| entry.event.time_ms).max();
+                if latest_ms.is_some_and(|time_ms| time_ms < since_ms) {
                     walk.expected = Link::default();
                     break 'groups;
                 }
+
                 let has_moved = !entries.is_empty();
                 page.entries.extend(entries.into_iter().filter(is_wanted));
                 if walk.expected.number <= after {
                     walk.expected = Link::default();
                     break 'groups;
                 }
+
                 let is_full = page.entries.len() >= limit || walk.problems.len() >= PAGE_MAX;
                 if has_moved && walk.expected.number > 0 && (is_full || began.elapsed() > PAGE_TIME)
                 {
@@ -290,6 +315,7 @@ impl AuditLog {
                 }
             }
         }
+
         walk.skip_to(after);
         walk.problems.dedup();
         walk.problems.truncate(PAGE_MAX);

@@ -1,4 +1,4 @@
-//! The events that are in Raft, and not yet in the store.
+//! Audit events that are committed in Raft but not yet flushed to the store.
 
 use api::audit::{Event, Outcome, Sink, Who};
 use api::caller::{Caller, Proof};
@@ -11,14 +11,15 @@ use tonic::Status;
 
 use crate::leader::commands::target;
 
-/// Each record has a list of events. Its id counts the events before it.
+/// Each record of this kind holds a list of events. Its id is the number of events before it.
 const KIND: &str = "audit";
-/// While the store fails, so many events stay in Raft.
+/// The most events that may pile up in Raft while the store is failing.
 const PENDING_MAX: u64 = 200_000;
-/// The kinds that give rights. Their specifications have no secrets, and are part of the entry.
+/// The kinds that grant permissions. Their specs contain no secrets, and are included in the audit
+/// entry.
 const OF_TEAM: [&str; 6] = ["user", "key", "project", "bucket", "roles", "places"];
 
-/// The records with their events, the oldest first.
+/// Returns the pending records with their events, oldest first.
 pub(super) fn read(
     records: &Records,
 ) -> impl Iterator<Item = Result<(RecordKey, Vec<Event>), String>> {
@@ -28,7 +29,7 @@ pub(super) fn read(
     })
 }
 
-/// About how many events are pending.
+/// Returns the approximate number of pending events.
 pub(super) fn count(records: &Records) -> u64 {
     let last = records.live(KIND, "").last().and_then(|(key, _)| key.id.parse::<u64>().ok());
     last.zip(first(records)).map_or(0, |(last, first)| last + 1 - first)
@@ -38,7 +39,7 @@ fn first(records: &Records) -> Option<u64> {
     records.live(KIND, "").next()?.0.id.parse().ok()
 }
 
-/// Adds events during one term.
+/// Appends audit events during one leader term.
 pub(crate) struct Appender {
     next: u64,
 }
@@ -53,25 +54,27 @@ impl Appender {
         Self { next: end.unwrap_or(0) }
     }
 
-    /// The writes that add events.
+    /// Returns the writes that append `events`.
     pub(crate) fn append(&mut self, records: &Records, events: &[Event]) -> Vec<Write> {
         if events.is_empty() {
             return Vec::new();
         }
+
         let key = RecordKey::new(KIND, format!("{:020}", self.next));
         self.next += events.len() as u64;
         let write = Write::Put { key, json: serde_json::to_vec(events).unwrap_or_default() };
         [write].into_iter().chain(super::log::name_folder(records)).collect()
     }
 
-    /// The writes that note a restore. Without them, nothing would show that entries were lost with the former cluster.
+    /// Returns the writes that log a restore. Without them, nothing would show that entries were
+    /// lost with the previous cluster.
     pub(crate) fn restored(mut self, records: &Records, backup: &str) -> Vec<Write> {
         let (who, target) = (Who::unknown("cluster", ""), format!("backup/{backup}"));
         let detail = "changes after this backup are undone";
         self.append(records, &[Event::new(who, Outcome::Changed, "restore", &target, detail)])
     }
 
-    /// Refuses a command for whose events there is no room. What runs can always be stopped.
+    /// Refuses a command if too many events are pending. Running workloads can always be stopped.
     pub(crate) fn check(&self, records: &Records, command: &Command) -> Result<(), Status> {
         let pending = first(records).map_or(0, |first| self.next.saturating_sub(first));
         if pending < PENDING_MAX
@@ -79,6 +82,7 @@ impl Appender {
         {
             return Ok(());
         }
+
         Err(Status::failed_precondition(format!(
             "{pending} entries of the audit log wait for the store, so nothing can be changed: the \
              leader's log says why the store fails"
@@ -86,7 +90,8 @@ impl Appender {
     }
 }
 
-/// What is noted of a command before it is decided. Nothing else of it is logged, because it may have secrets.
+/// The loggable parts of a command, captured before the leader decides on it. The rest is never
+/// logged, because it may contain secrets.
 pub(crate) struct Attempt {
     caller: Caller,
     action: &'static str,
@@ -97,7 +102,7 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    /// `None` for the leader's own bookkeeping.
+    /// Returns `None` for the leader's own bookkeeping commands.
     pub(crate) fn of(caller: &Caller, command: &Command) -> Option<Self> {
         let detail = match command {
             Command::Measure { .. } => return None,
@@ -119,17 +124,20 @@ impl Attempt {
             }
             _ => String::new(),
         };
+
         let may_quote = match command {
             Command::Apply(apply) => !OF_TEAM.contains(&apply.kind.as_str()),
             Command::Stop { .. } | Command::Delete { .. } => false,
             Command::Drain { .. } | Command::Undrain { .. } | Command::ForgetWorker { .. } => false,
             _ => true,
         };
+
         let (caller, action) = (caller.clone(), command.name());
         Some(Self { caller, action, target: target(command), detail, may_quote })
     }
 
-    /// The event for its transaction. `records`: those before it.
+    /// Returns the event for the command's transaction. `records` is the state before that
+    /// transaction.
     pub(crate) fn accepted(mut self, records: &Records, transaction: &Transaction) -> Event {
         let mut who = Who::from(&self.caller);
         if let Some(subject) = &transaction.subject {
@@ -152,12 +160,14 @@ impl Attempt {
             Refusal::Invalid(_) => "not valid",
             Refusal::Unavailable(_) => return,
         };
+
         let who = who_is_refused(records, &self.caller, self.action, &self.target);
         sink.refused(who, self.action, &self.target, reason);
     }
 }
 
-/// A caller with its user, and with the project of the target, or else its own. Searches need both.
+/// Describes a refused caller, with its user and the target's project (or else the caller's own).
+/// Audit searches need both.
 pub(crate) fn who_is_refused(records: &Records, caller: &Caller, what: &str, target: &str) -> Who {
     // Anybody can cause a refusal, so it must not read the archive.
     let (records, mut who) = (&records.live_only(), Who::from(caller));
@@ -166,7 +176,8 @@ pub(crate) fn who_is_refused(records: &Records, caller: &Caller, what: &str, tar
     {
         who.user = key.spec.user;
     }
-    // A submission has only the name of an earlier workload.
+
+    // A submission may share its name with an earlier workload, but not necessarily its project.
     let found = target.split_once('/').filter(|_| what != "submit");
     let found = found.and_then(|(kind, name)| match kind {
         "project" => Some(name.to_owned()),
@@ -174,6 +185,7 @@ pub(crate) fn who_is_refused(records: &Records, caller: &Caller, what: &str, tar
         "run" | api::records::KIND_WORKLOAD => project_of_workload(records, name),
         _ => project_of(records, kind, &locate(records, kind, name)?.id),
     });
+
     let own = || {
         let rights = Rights::of(records, caller, Millis(api::now_ms())).ok()?;
         match rights.roles.len() == 1 && caller.project.is_empty() {
@@ -184,25 +196,27 @@ pub(crate) fn who_is_refused(records: &Records, caller: &Caller, what: &str, tar
     Who { project: found.or_else(own).unwrap_or_else(|| caller.project.clone()), ..who }
 }
 
-/// The project of a record that a transaction writes or deletes.
+/// Returns the project of a record that a transaction writes or deletes.
 fn project(records: &Records, transaction: &Transaction, subject: &RecordKey) -> Option<String> {
     #[derive(Deserialize)]
     struct Envelope {
         #[serde(default)]
         project: String,
     }
+
     match subject.kind.as_str() {
         "project" => return Some(subject.id.clone()),
         kind if team::SHARED.contains(&kind) || kind == api::records::KIND_WORKER => return None,
         _ => {}
     }
+
     let written = transaction.writes.iter().find_map(|write| match write {
         Write::Put { key, json } if key == subject => serde_json::from_slice::<Envelope>(json).ok(),
         _ => None,
     });
     match written {
         Some(envelope) => Some(api::records::project_name(&envelope.project).to_owned()),
-        // A clone, so that a fault of the archive does not count for the next decision.
+        // Clone the records, so that an archive read error here does not affect the next decision.
         None => project_of(&records.clone(), &subject.kind, &subject.id),
     }
 }

@@ -1,4 +1,4 @@
-//! Sends the events of this coordinator's sink to the leader.
+//! Forwards this coordinator's audit events to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,14 @@ use crate::leader::leadership::Leadership;
 use crate::rpc::forward::Forwarder;
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// How long a search, or a coordinator that stops, waits for the last events.
+/// How long a search or a stopping coordinator waits for the latest events to be sent.
 const LAST_WAIT: Duration = Duration::from_secs(2);
 
-/// Events, and the id of their request. They are sent until the leader has committed them, and count once.
+/// A request id and its events. A batch is resent until the leader commits it, and the id prevents
+/// duplicates.
 type Batch = (String, Vec<Event>);
 
-/// The sender.
+/// Sends the events collected by the audit sink to the leader.
 #[derive(Clone)]
 pub(crate) struct AuditRecorder {
     sink: Sink,
@@ -44,7 +45,7 @@ impl AuditRecorder {
         }
     }
 
-    /// Sends what there is now, also the counts. It waits only for a short time.
+    /// Sends all collected events now, including aggregated counts. Waits only briefly.
     pub(crate) async fn hurry(&self) {
         self.sink.end_counts();
         if !matches!(timeout(LAST_WAIT, self.send_all()).await, Ok(Ok(()))) {
@@ -62,7 +63,9 @@ impl AuditRecorder {
             if events.is_empty() {
                 return Ok(());
             }
-            // Events that arrive meanwhile wait, so that a flood takes few transactions.
+
+            // After a small batch, new events wait for the next interval, so that a flood needs few
+            // transactions.
             let is_last = events.len() < 16 && unsent.is_none();
             *unsent = Some((id.clone(), events.clone()));
             self.send(id, Command::RecordAudit { events }).await?;
@@ -79,12 +82,14 @@ impl AuditRecorder {
             command_json: serde_json::to_vec(&command).unwrap_or_default(),
             user: Some(String::new()),
         });
-        // The id that it gets if it is forwarded.
+
+        // Use the same id that the request would get if it were forwarded.
         let id = crate::leader::commands::request_id(command.name(), &id)?;
         let here = async |leadership: Leadership, _| {
             let answer = leadership.request(Caller::token(""), command, id).await;
             answer.map(|json| pb::ExecuteReply { json, notices: Vec::new() })
         };
+
         self.forwarder
             .answer(request, here, async |mut rpc, r| rpc.execute(r).await)
             .await

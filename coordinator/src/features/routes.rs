@@ -1,4 +1,5 @@
-//! `/features/GROUP/…` on every coordinator. The gateway checks the roles; writes need a key or the cluster's token.
+//! The `/features/GROUP/…` HTTP routes on every coordinator. The gateway checks roles; writes need
+//! a key or the cluster token.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use coordinator_core::kinds::feature_group::{
-    Deletion, Flushed, Request as Ask, WRITES_BYTES_MAX, Writes,
+    Deletion, Flushed, Request as GroupRequest, WRITES_BYTES_MAX, Writes,
 };
 use gateway::{Intake, Trusted, Unread, refuse, retry_later};
 use serde::Deserialize;
@@ -19,7 +20,7 @@ use tonic::{Code, Status};
 
 use super::{Access, parse};
 
-/// The size of all bodies in memory.
+/// The limit on the total size of request bodies in memory.
 const BODIES_BYTES_MAX: u64 = 64 << 20;
 
 struct Shared {
@@ -27,7 +28,7 @@ struct Shared {
     intake: Intake,
 }
 
-/// The status and the message of a refusal.
+/// An error response's status and message.
 struct Refused(StatusCode, String);
 
 type Answer = Result<Response, Refused>;
@@ -46,8 +47,9 @@ impl From<Status> for Refused {
 
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
-        let response = refuse(self.0, &self.1);
-        if self.0 == StatusCode::SERVICE_UNAVAILABLE { retry_later(response) } else { response }
+        let Self(status, message) = self;
+        let response = refuse(status, &message);
+        if status == StatusCode::SERVICE_UNAVAILABLE { retry_later(response) } else { response }
     }
 }
 
@@ -56,7 +58,7 @@ fn invalid(text: impl Into<String>) -> Refused {
 }
 
 impl Access {
-    /// The routes. The gateway checks their callers.
+    /// Returns the routes. The gateway authorizes their callers.
     pub(crate) fn routes(&self) -> Router {
         let intake = Intake::new(WRITES_BYTES_MAX as u64, BODIES_BYTES_MAX);
         let wrong_method =
@@ -71,7 +73,7 @@ impl Access {
 }
 
 impl Shared {
-    /// A body, and its share of the memory.
+    /// Reads and parses a body. The permit reserves the body's share of the memory limit.
     async fn body<T: DeserializeOwned + Send + 'static>(
         &self,
         request: Request,
@@ -121,8 +123,9 @@ async fn read_one(
             _ => return Err(wrong()),
         }
     }
+
     let [id] = <[String; 1]>::try_from(ids).map_err(|_| wrong())?;
-    let list = shared.access.ask(&group, Ask::Read { ids: vec![id.clone()], features }).await?;
+    let list = shared.access.ask(&group, GroupRequest::Read { ids: vec![id.clone()], features }).await?;
     match list.as_slice() {
         [b'[', record @ .., b']'] if record != b"null" => ok(record.to_vec()),
         _ => {
@@ -152,7 +155,8 @@ async fn read(
         _ => Err(invalid("an id must be a string or an integer of 64 bits")),
     };
     let ids = ids.into_iter().map(text).collect::<Result<_, _>>()?;
-    let list = shared.access.ask(&group, Ask::Read { ids, features }).await?;
+
+    let list = shared.access.ask(&group, GroupRequest::Read { ids, features }).await?;
     ok([br#"{"records":"#.as_slice(), &list, b"}"].concat())
 }
 
@@ -162,10 +166,10 @@ async fn write(
     request: Request,
 ) -> Answer {
     let trust = check_trust(&request);
-    // First, or the caller may see only a closed connection.
+    // Read the body before refusing, or the caller may see only a closed connection.
     let body = shared.body(request).await;
     let (writes, _share) = trust.and(body)?;
-    ok(shared.access.ask(&group, Ask::Write(writes)).await?)
+    ok(shared.access.ask(&group, GroupRequest::Write(writes)).await?)
 }
 
 async fn delete(
@@ -175,7 +179,7 @@ async fn delete(
 ) -> Answer {
     check_trust(&request)?;
     let writes = Writes { delete: vec![query::<Deletion>(request.uri())?], ..Writes::default() };
-    ok(shared.access.ask(&group, Ask::Write(writes)).await?)
+    ok(shared.access.ask(&group, GroupRequest::Write(writes)).await?)
 }
 
 async fn flush(
@@ -186,8 +190,8 @@ async fn flush(
     check_trust(&request)?;
     let mut through = None;
     loop {
-        let answer = shared.access.ask(&group, Ask::Flush { through }).await?;
-        let flushed: Flushed = parse(answer, |json| serde_json::from_slice(json)).await?;
+        let response = shared.access.ask(&group, GroupRequest::Flush { through }).await?;
+        let flushed: Flushed = parse(response, |json| serde_json::from_slice(json)).await?;
         through = flushed.through;
         if through.is_none() {
             return ok(b"{}".to_vec());

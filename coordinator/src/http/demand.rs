@@ -1,4 +1,4 @@
-//! Tells the leader of the requests that the gateway has for variants that scale.
+//! Reports the gateway's request load on autoscaled variants to the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use tonic::{Request, Status};
 use crate::leader::leadership::Leadership;
 use crate::rpc::forward::Forwarder;
 
-/// The leader forgets what is not repeated, and a new one knows nothing.
+/// Reports are repeated, because the leader forgets old ones and a new leader has none.
 const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(50);
 /// After this time, newer numbers are sent instead.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
-/// Runs until it is dropped. It sends nothing while there are no requests.
+/// Sends reports until the future is dropped. Nothing is sent while there are no requests.
 pub(crate) async fn report(demands: Demands, forwarder: Forwarder) {
     loop {
         let all = demands.take();
@@ -41,6 +41,7 @@ async fn send(forwarder: &Forwarder, demands: BTreeMap<Name, Demand>) -> Result<
         command_json: serde_json::to_vec(&command).unwrap_or_default(),
         user: Some(String::new()),
     });
+
     let here = async |leadership: Leadership, _| {
         leadership.demand(source, demands).await.map(|()| pb::ExecuteReply::default())
     };

@@ -1,4 +1,5 @@
-//! Tells the gateway where requests go. It reads this coordinator's records, so it needs no leader.
+//! Resolves endpoint names to replicas for the gateway. Lookups use this coordinator's records, so
+//! they need no leader.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -25,13 +26,14 @@ use super::{guard, lookup};
 use crate::features::Access;
 use crate::raft_node::RaftHandle;
 
-/// Largest number of records of a kind that are kept in memory.
+/// The most records that one cache holds.
 const KNOWN_MAX: usize = 1_024;
 
-/// A waiting request looks again after this time at the latest: the Raft node may have started again, or caught up.
+/// A waiting request repeats its lookup at least this often, because the Raft node may have
+/// restarted or caught up.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
 
-/// Records as they were last parsed, with their versions.
+/// A cache of parsed records, each with its version.
 struct Parsed<T>(Mutex<HashMap<String, (u64, Arc<T>)>>);
 
 impl<T: DeserializeOwned> Parsed<T> {
@@ -40,10 +42,12 @@ impl<T: DeserializeOwned> Parsed<T> {
         if let Some((_, record)) = known.get(id).filter(|(version, _)| *version == found.version) {
             return Ok(Arc::clone(record));
         }
-        // One of an earlier release is readable as soon as a leader has upgraded it.
+
+        // A record from an earlier release becomes readable once a leader has upgraded it.
         let unreadable =
             |error| Lookup::NotReady { reason: format!("its record cannot be read: {error}") };
         let record = Arc::new(serde_json::from_slice(&found.json).map_err(unreadable)?);
+
         if known.len() >= KNOWN_MAX {
             known.clear();
         }
@@ -52,25 +56,30 @@ impl<T: DeserializeOwned> Parsed<T> {
     }
 }
 
-/// What names have meant at one index of the log. To find that out for each request would take a tenth of its time.
+/// Caches the record that each name resolves to at one log index. Resolving the name for every
+/// request would take a tenth of the request's time.
 struct Recent<T>(Mutex<(u64, HashMap<String, Arc<T>>)>);
 
 impl<T> Recent<T> {
     fn get(&self, index: u64, name: &str) -> Option<Arc<T>> {
-        let known = lock(&self.0);
-        known.1.get(name).filter(|_| known.0 == index).cloned()
+        let guard = lock(&self.0);
+        let (cached_index, records) = &*guard;
+        records.get(name).filter(|_| *cached_index == index).cloned()
     }
 
     fn keep(&self, index: u64, name: &str, record: &Arc<T>) {
-        let mut known = lock(&self.0);
-        if known.0 != index || known.1.len() >= KNOWN_MAX {
-            *known = (index, HashMap::new());
+        let mut guard = lock(&self.0);
+        let (cached_index, records) = &mut *guard;
+        if *cached_index != index || records.len() >= KNOWN_MAX {
+            *cached_index = index;
+            *records = HashMap::new();
         }
-        known.1.insert(name.to_owned(), Arc::clone(record));
+        records.insert(name.to_owned(), Arc::clone(record));
     }
 }
 
-/// The records for one request. They are only copied if they are needed, and are then at least as new as `index`.
+/// The records for one request. They are fetched only if needed, and are then at least as new as
+/// `index`.
 struct Snapshot<'a> {
     raft: &'a RaftHandle,
     index: u64,
@@ -87,7 +96,7 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// The endpoints in the records.
+/// The gateway's directory of endpoints, backed by the records.
 pub(super) struct Endpoints {
     raft: watch::Receiver<RaftHandle>,
     endpoints: Parsed<EndpointRecord>,
@@ -122,7 +131,8 @@ impl Endpoints {
         choice: Choice<'_>,
     ) -> Result<Lookup, Lookup> {
         let Some(endpoint) = self.live(records, name)? else {
-            // The workload of one variant, or of an endpoint that has stopped.
+            // The name may refer to one variant's workload, or to the workload of a stopped
+            // endpoint.
             let workload = self.workload(records, name)?;
             return Ok(match workload.status.phase.is_terminal() {
                 true => {
@@ -131,16 +141,19 @@ impl Endpoints {
                 false => replicas(&workload),
             });
         };
+
         let (status, routes) = (&endpoint.status, endpoint.status.shares());
         if endpoint.desired != Desired::Running || routes.is_empty() {
             return Ok(Lookup::Ended { reason: state(status.phase, &status.reason) });
         }
+
         let shares = routes.iter().map(|(variant, share)| (variant.spec.name.as_str(), *share));
         let Some(variant) = choice.among(shares.clone()).map(|position| routes[position].0) else {
             return Ok(Lookup::NoVariant {
                 variants: shares.map(|(name, _)| name.into()).collect(),
             });
         };
+
         if variant.state == VariantState::Failed && status.change.is_none() {
             let (name, why) = (&variant.spec.name, status.failure.as_deref().unwrap_or_default());
             return Ok(Lookup::Ended { reason: format!("its variant {name} has ended: {why}") });
@@ -153,6 +166,7 @@ impl Endpoints {
             );
             return Ok(Lookup::Ended { reason });
         }
+
         let is_own = |found: &Arc<ReplicasRecord>| {
             found.parent.as_ref().is_some_and(|it| it.id == endpoint.id)
         };
@@ -160,17 +174,19 @@ impl Endpoints {
         else {
             return Ok(Lookup::NotReady { reason: state(status.phase, &status.reason) });
         };
+
         let mut found = replicas(&workload);
         if let Lookup::Ready(replicas) = &mut found {
             // During a change, the workload may already have the name of the next variant.
             replicas.iter_mut().for_each(|replica| replica.variant.clone_from(&variant.spec.name));
         }
+
         let is_scaled = variant.spec.serving.serverless.is_some()
             || endpoint.spec.scaling.contains_key(&variant.spec.name);
         Ok(if is_scaled { scaled(&workload, found) } else { found })
     }
 
-    /// An endpoint, and what `pick` finds in it.
+    /// Looks up a live endpoint, and applies `pick` to it.
     fn read<T>(
         &self,
         name: &str,
@@ -190,6 +206,7 @@ impl Endpoints {
         if let Some(known) = self.recent_endpoints.get(records.index, name) {
             return Ok(Some(known));
         }
+
         let Some(found) = records.all().get_live(KIND_ENDPOINT, name) else { return Ok(None) };
         let endpoint = self.endpoints.get(name, found)?;
         self.recent_endpoints.keep(records.index, name, &endpoint);
@@ -200,13 +217,16 @@ impl Endpoints {
         if let Some(known) = self.recent_workloads.get(records.index, name) {
             return Ok(known);
         }
+
         let (index, records) = (records.index, records.all());
         let key = locate(records, KIND_REPLICAS, name);
         records.sound().map_err(|fault| Lookup::NotReady { reason: fault.to_string() })?;
         let key = key.ok_or_else(|| {
-            let meant = miss(records, KIND_REPLICAS, name).meant;
-            Lookup::Unknown { nearest: meant.filter(|it| it.0 == KIND_REPLICAS).map(|it| it.1) }
+            let suggestion = miss(records, KIND_REPLICAS, name).meant;
+            let nearest = suggestion.filter(|(kind, _)| *kind == KIND_REPLICAS).map(|(_, name)| name);
+            Lookup::Unknown { nearest }
         })?;
+
         let found = records.get(KIND_REPLICAS, &key.id).ok_or(Lookup::Unknown { nearest: None })?;
         let workload = self.workloads.get(&key.id, &found)?;
         self.recent_workloads.keep(index, name, &workload);
@@ -252,11 +272,13 @@ impl Directory for Endpoints {
             let position =
                 choice.among(all.iter().map(|(it, share)| (it.spec.name.as_str(), *share)));
             let (variant, _) = all.get(position?)?;
+
             // During a change, a workload has replicas of two models.
             let next = status.newest_variants().iter().filter(|it| it.workload == variant.workload);
             let mut wanted = Vec::from_iter(&variant.spec.serving.features);
             let added = next.flat_map(|it| &it.spec.serving.features);
             wanted.extend(added.filter(|it| !variant.spec.serving.features.contains(it)));
+
             let source = |text: &String| {
                 let (name, key) = text.split_once('=').unzip();
                 let name = name.unwrap_or(text);
@@ -271,6 +293,7 @@ impl Directory for Endpoints {
             };
             (!wanted.is_empty()).then(|| Vec::from_iter(wanted.into_iter().map(source)))
         })?;
+
         let features = self.features.clone();
         Some(Box::new(move |body| Box::pin(lookup::complete(features, sources, body))))
     }
@@ -278,7 +301,7 @@ impl Directory for Endpoints {
     fn shadow(&self, name: &str) -> Option<gateway::Shadow> {
         self.read(name, |records, endpoint| {
             let (shadow, share) =
-                endpoint.status.mirrored().filter(|it| it.0.state != VariantState::Failed)?;
+                endpoint.status.mirrored().filter(|(variant, _)| variant.state != VariantState::Failed)?;
             let workload = self.workload(records, shadow.workload.as_str()).ok()?;
             let replicas =
                 if let Lookup::Ready(all) = replicas(&workload) { all } else { Vec::new() };
@@ -302,10 +325,11 @@ impl Directory for Endpoints {
     }
 }
 
-/// The same answer for a workload whose replicas follow its requests.
+/// Wraps the lookup result for a workload that scales with its request load.
 fn scaled(workload: &ReplicasRecord, found: Lookup) -> Lookup {
     let (spec, status) = (&workload.spec, &workload.status);
-    // Its replica may be starting for a request, or stopping.
+    // A healthy workload can have no ready replica while one is starting for a request, or
+    // stopping.
     let is_well =
         status.phase == Phase::Running && status.replicas.is_empty() && status.failures == 0;
     let scaled = Scaled {
@@ -325,6 +349,7 @@ fn replicas(workload: &ReplicasRecord) -> Lookup {
     if status.replicas.is_empty() || status.phase.is_terminal() {
         return Lookup::NotReady { reason: state(status.phase, &status.reason) };
     }
+
     let replica = |(rank, address): (&api::Rank, &std::net::SocketAddr)| {
         let place = status.gang.iter().find(|place| place.rank == *rank);
         let task = place.map(|place| place.task(&workload.id, status.generation).to_string());

@@ -1,4 +1,5 @@
-//! The rights that the gateway's own routes need: endpoints, their queues, features and `/metrics`.
+//! Permission checks for the gateway's own routes: endpoints, their queues, features and
+//! `/metrics`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use tokio::sync::watch;
 use crate::raft_node::RaftHandle;
 use crate::rpc::peers::Peers;
 
-/// Longer than the gate waits, so that a leader that is slow does not count as one that is gone.
+/// Longer than the gate's own timeout, so that a slow leader is not mistaken for a missing one.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
 
-/// The records of the newest Raft node, and its peers as soon as it has them.
+/// Gives the gate the records of the current Raft node, and that node's peers once they are known.
 pub(super) struct Newest(
     pub(super) watch::Receiver<RaftHandle>,
     pub(super) watch::Receiver<Option<Arc<Peers>>>,
@@ -56,6 +57,7 @@ impl Source for Newest {
             if raft.status().is_leader {
                 return raft.confirm().await.ok();
             }
+
             let peers = peers?;
             let (leader, address) = (peers.raft.status().leader?, peers.leader_address()?);
             let committed = peers.probe(leader, address, LEADER_WAIT).await?.commit_index;
@@ -67,24 +69,26 @@ impl Source for Newest {
     }
 }
 
-/// The address with the full name, if the key's project has an endpoint or a feature group whose name another one has.
-/// The rights are checked afterwards, for the address that is returned.
+/// Rewrites a URI to use the full name, if the key's project has an endpoint or feature group whose
+/// name another project also uses. Permissions are checked afterwards, against the returned URI.
 pub(super) fn meant(gate: &Gate, uri: &Uri, headers: &HeaderMap) -> Option<Uri> {
     let (first, rest) = uri.path_and_query()?.as_str().strip_prefix('/')?.split_once('/')?;
     let (name, rest) = rest.split_once('/')?;
     let key = bearer(headers)?;
+
     let (kind, name) = match first {
         "endpoints" => (api::records::KIND_ENDPOINT, name.to_owned()),
         "features" if !name.contains('%') => (FeatureGroup::NAME, name_of(name).to_string()),
         _ => return None,
     };
+
     let records = gate.is_shared(kind, &name).then(|| gate.records())?;
     let rights = Rights::of(&records, &gate.identify(key)?, Millis(api::now_ms())).ok()?;
     let id = Some(rights.addressed(&records, kind, &name)).filter(|id| *id != name)?;
     format!("/{first}/{id}/{rest}").parse().ok()
 }
 
-/// The refusal of a request, if there is one.
+/// Returns the error response if the request is refused, or `None` if it may proceed.
 pub(super) async fn check(gate: &Gate, head: &mut Parts, shown: Shown) -> Option<Response> {
     let Refused { status, message } = match admit(gate, head, shown).await {
         Ok(is_trusted) => {
@@ -95,6 +99,7 @@ pub(super) async fn check(gate: &Gate, head: &mut Parts, shown: Shown) -> Option
         }
         Err(refused) => refused,
     };
+
     Some(match status {
         StatusCode::UNAUTHORIZED => unauthorized(&message),
         StatusCode::TOO_MANY_REQUESTS => retry_later(Fault::Throttled.refuse(status, &message)),
@@ -103,7 +108,7 @@ pub(super) async fn check(gate: &Gate, head: &mut Parts, shown: Shown) -> Option
     })
 }
 
-/// Returns whether the caller is [`Trusted`].
+/// Authorizes a request, and returns whether the caller is [`Trusted`].
 async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused> {
     let (method, path) = (&head.method, head.uri.path());
     let mut parts = path.splitn(4, '/').skip(1);
@@ -113,6 +118,7 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
         "features" => Front::Features,
         _ => Front::Metrics,
     };
+
     let (what, address) = (format!("{method} {path}"), gate::address(&head.extensions));
     let text = bearer(&head.headers).unwrap_or_default();
     let caller = match gate.identify(text) {
@@ -124,19 +130,23 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
     };
     let unknown = |why| gate.refuse(&Caller::default().at(front, address), &what, why);
     let caller = caller.map_err(unknown)?.at(front, address);
-    // Probes have no key, and ask before there are records.
+
+    // Health probes have no key, and may arrive before there are any records.
     if first == "ping" && matches!(caller.proof, Proof::Named | Proof::Token) {
         return Ok(false);
     }
+
     let pass = gate.admit(caller, &what).await?;
     let is_trusted = pass.caller().proof != Proof::Named && pass.rights().endpoint.is_none();
     let is_for_replica = matches!(rest.split('/').next(), Some("v1" | "v2" | "layout"));
+
     match first {
         "ping" => {}
         "metrics" | "catalogue.json" => pass.allow(Action::Enter).await?,
-        // The list of models and the layout are for callers: they can start a replica.
+        // The model list and the layout need permission to invoke, because they can start a
+        // replica.
         "endpoints" if method.is_safe() && !is_for_replica => {
-            // The list has the ids of other callers' requests, with which their results can be read.
+            // The list contains other callers' request ids, which give access to their results.
             if rest == "async-invocations" {
                 pass.allow(Action::Enter).await?;
             }
@@ -160,17 +170,19 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
     Ok(is_trusted)
 }
 
-/// Returns what the audit log calls the group.
+/// Requires `role` for a feature group, and returns the group's audit log target.
 async fn allow_features(pass: &Pass, role: Role, group: &str) -> Result<String, Refused> {
     let name = name_of(group);
     let rule = |rights: &Rights, records: &Records| {
         rights.allow(records, Action::Enter)?;
-        // The route decodes the name, and must not find another group than this.
+        // The route percent-decodes the name, and must not end up with a different group from the
+        // one checked here.
         if group.contains('%') || records.get_live(FeatureGroup::NAME, name.as_str()).is_none() {
             return Err(Refused::missing("feature group", group));
         }
         Ok(rights.allow(records, Action::Record(role, FeatureGroup::NAME, name.as_str()))?)
     };
+
     let target = format!("{}/{name}", FeatureGroup::NAME);
     pass.decide(&target, rule).await?;
     Ok(target)

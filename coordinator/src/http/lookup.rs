@@ -1,4 +1,5 @@
-//! Adds stored features to the rows of a request for an endpoint. What the caller has written stays as it is, byte for byte.
+//! Adds stored features to the rows of an endpoint request. The caller's own JSON is preserved byte
+//! for byte.
 //!
 //! A feature gets the name that `cluster features join` gives it, so that a model finds the columns of its training set.
 
@@ -17,21 +18,22 @@ use tonic::Code;
 
 use crate::features::Access;
 
-/// Largest request with its features, as for SageMaker's endpoints.
+/// The largest request size including its features, as for SageMaker endpoints.
 const BYTES_MAX: usize = 25 << 20;
 const EXPECTED: &str = "this endpoint looks features up, so it expects JSON: an object for each row, alone, in a list, \
     under `instances` or one on each line";
 
-/// A group in which rows are looked up.
+/// A feature group in which rows are looked up.
 pub(super) struct Source {
     pub(super) name: String,
-    /// The field with the id, if it is not named as in the group.
+    /// The row field that holds the id, if it differs from the group's identifier.
     pub(super) key: Option<String>,
-    /// Absent if it was deleted.
+    /// `None` if the group was deleted.
     pub(super) group: Option<Arc<FeatureGroupRecord>>,
 }
 
-/// The body for the model. A row without a record is refused: the answer to missing values would look like any other.
+/// Returns the request body with the features added. A row without a record is rejected, because a
+/// prediction from missing values would look like any other.
 pub(super) async fn complete(
     access: Access,
     sources: Vec<Source>,
@@ -39,11 +41,13 @@ pub(super) async fn complete(
 ) -> Result<Vec<u8>, Response> {
     let invalid = |text: String| Fault::Invalid.refuse(StatusCode::BAD_REQUEST, &text);
     let failed = |text: String| Fault::Unavailable.refuse(StatusCode::SERVICE_UNAVAILABLE, &text);
+
     let mut rows = Rows::parse(&body).map_err(invalid)?;
     for Source { name, key, group } in sources {
         let gone = || failed(format!("the endpoint's feature group `{name}` does not exist"));
         let group = group.ok_or_else(gone)?;
         let ids = rows.ids(key.as_ref().unwrap_or(&group.spec.identifier)).map_err(invalid)?;
+
         let request = Request::Read { ids: ids.clone(), features: Vec::new() };
         let answer = access.ask(&group.id, request).await.map_err(|status| {
             let text = format!("feature group `{name}`: {}", status.message());
@@ -52,6 +56,7 @@ pub(super) async fn complete(
                 _ => retry_later(failed(text)),
             }
         })?;
+
         let all: Vec<Option<Found>> =
             serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?;
         if let Some(at) = all.iter().position(Option::is_none) {
@@ -60,6 +65,7 @@ pub(super) async fn complete(
                 "row {number}: feature group `{name}` has no record `{id:.80}`, or it has expired"
             )));
         }
+
         let records = Vec::from_iter(all.into_iter().flatten().map(|found| found.values));
         rows.add(title(&group), &group.spec, &records).map_err(invalid)?;
     }
@@ -69,10 +75,10 @@ pub(super) async fn complete(
 type Fields<'a> = BTreeMap<String, &'a RawValue>;
 
 struct Row<'a> {
-    /// Where its closing brace is in the body.
+    /// The offset of the row's closing brace in the body.
     end: usize,
     fields: Fields<'a>,
-    /// The names that it has by now, in lower case.
+    /// The row's field names so far, in lower case.
     names: BTreeSet<String>,
     added: String,
 }
@@ -88,12 +94,14 @@ impl<'a> Rows<'a> {
     fn parse(body: &'a [u8]) -> Result<Self, String> {
         let body = str::from_utf8(body).map_err(|_| EXPECTED)?.trim_start_matches('\u{feff}');
         let wrong = |error: serde_json::Error| format!("{EXPECTED} ({error})");
+
         let mut rows = Vec::new();
         for document in serde_json::Deserializer::from_str(body).into_iter::<&RawValue>() {
             let mut document = document.map_err(wrong)?;
             if let Ok(fields) = serde_json::from_str::<Fields<'_>>(document.get()) {
                 document = fields.get("instances").copied().unwrap_or(document);
             }
+
             let listed = serde_json::from_str::<Vec<&RawValue>>(document.get());
             for row in listed.unwrap_or_else(|_| vec![document]) {
                 if rows.len() == READ_IDS_MAX {
@@ -101,6 +109,7 @@ impl<'a> Rows<'a> {
                         "the request has more than {READ_IDS_MAX} rows, whose features would be looked up: send fewer"
                     ));
                 }
+
                 let text = row.get();
                 let fields: Fields<'_> = serde_json::from_str(text).map_err(wrong)?;
                 let names = fields.keys().map(|name| name.to_lowercase()).collect();
@@ -108,17 +117,18 @@ impl<'a> Rows<'a> {
                 rows.push(Row { end, fields, names, added: String::new() });
             }
         }
+
         match rows.is_empty() {
             true => Err(EXPECTED.to_owned()),
             false => Ok(Self { body, rows, bytes: body.len() }),
         }
     }
 
-    /// What each row has in a field.
+    /// Returns each row's id, taken from the field `key`.
     fn ids(&self, key: &str) -> Result<Vec<String>, String> {
         let id = |(number, row): (usize, &Row<'_>)| {
-            let other_case = || row.fields.iter().find(|it| it.0.eq_ignore_ascii_case(key));
-            let text = row.fields.get_key_value(key).or_else(other_case).map(|it| it.1.get());
+            let other_case = || row.fields.iter().find(|(name, _)| name.eq_ignore_ascii_case(key));
+            let text = row.fields.get_key_value(key).or_else(other_case).map(|(_, value)| value.get());
             match text.map(|text| (text, serde_json::from_str::<Value>(text))) {
                 Some((_, Ok(Value::String(id)))) => Ok(id),
                 Some((digits, Ok(Value::Number(_)))) => Ok(digits.to_owned()),
@@ -130,7 +140,7 @@ impl<'a> Rows<'a> {
         (1..).zip(&self.rows).map(id).collect()
     }
 
-    /// Adds a record of a group to each row. Missing values become `null`.
+    /// Adds one feature record to each row. Missing values become `null`.
     fn add(
         &mut self,
         group: &str,
@@ -139,6 +149,7 @@ impl<'a> Rows<'a> {
     ) -> Result<(), String> {
         let names = spec.features.iter().map(|it| &it.name);
         let names = names.filter(|name| **name != spec.identifier && **name != spec.event_time);
+
         for (row, record) in self.rows.iter_mut().zip(records) {
             for name in names.clone() {
                 let is_taken = row.names.contains(&name.to_lowercase());
@@ -185,6 +196,7 @@ mod tests {
                 .into(),
             ..FeatureGroupSpec::default()
         };
+
         let mut rows = Rows::parse(body.as_bytes())?;
         let record = |id: String| Values::from_iter([("age".to_owned(), json!(id))]);
         let records = Vec::from_iter(rows.ids("id")?.into_iter().map(record));
@@ -211,6 +223,7 @@ mod tests {
         ] {
             assert_eq!(completed(body).as_deref(), Ok(expected));
         }
+
         for (body, words) in [
             ("7,8", "expects JSON"),
             ("", "expects JSON"),

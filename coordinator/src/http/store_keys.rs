@@ -1,4 +1,5 @@
-//! Gives workers and their tasks short-lived keys for S3. Any coordinator can, because the leader's grant is signed.
+//! Issues short-lived S3 credentials to workers and their tasks. Any coordinator can do this,
+//! because the leader signs each task's grant.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ use store::{SigningKeys, issued, reach};
 
 /// The purpose of a grant's signature, and the action in the audit log.
 const WHAT: &str = "store-keys";
-/// What a worker reads without a task: which key the store has, and the objects of `cluster doctor`.
+/// The objects that any worker may read: the store's encryption key marker, and the
+/// `cluster doctor` probes.
 const OF_ALL_WORKERS: [&str; 2] = ["encryption.json", "probe/"];
 
 struct Shared {
@@ -34,26 +36,26 @@ struct Shared {
     store: StoreSection,
 }
 
-/// Keys or addresses, each with whether it is written.
+/// Object keys or URIs, each with whether it is writable.
 type Places = Vec<(String, bool)>;
 
-/// What the leader signs when it starts a task.
+/// The store access that the leader signs when it starts a task.
 #[derive(Serialize, Deserialize)]
 struct Grant {
     task: TaskId,
-    /// Empty if that has the token.
+    /// The worker's name. Empty if the worker uses the cluster token.
     worker: String,
-    /// Those that the task uses in the store.
+    /// The object keys that the task uses in the store.
     keys: Places,
-    /// The addresses of its data and its results.
+    /// The URIs of the task's data and results.
     data: Places,
-    /// The source folders that the worker fetches for it.
+    /// The source folders that the worker fetches for the task.
     sources: Vec<SourceId>,
-    /// Whether the worker keeps a copy of its code. Absent: it is no command.
+    /// Whether the worker stores a copy of the task's code. `None` if the task is not a command.
     copies_code: Option<bool>,
 }
 
-/// Says which keys of the store a task and its worker may use.
+/// Returns a signed grant that lists the objects that a task and its worker may use.
 pub(crate) fn grant(
     signing: &SigningKeys,
     task: &TaskId,
@@ -68,6 +70,7 @@ pub(crate) fn grant(
         sources: Vec::new(),
         copies_code: None,
     };
+
     match assignment {
         Assignment::Command(command) => {
             let spec = &command.spec;
@@ -85,20 +88,27 @@ pub(crate) fn grant(
         }
         Assignment::Train(_) => {}
     }
+
     store::sign(&signing.current(), WHAT, &serde_json::json!(grant).to_string())
 }
 
-/// What a worker may use for a workload: nothing unless it has had one of its tasks, and after its end only its own folder.
+/// Returns the keys that a worker may use for a workload. A worker that never had one of its tasks
+/// gets none, and after the workload ends it gets only the workload's folder.
 fn keys_of_worker(records: &Records, worker: &Name, id: &Name, grant: Option<Grant>) -> Places {
     let read = |kind| -> Option<Workload<IgnoredAny>> {
         serde_json::from_slice(&records.get_live(kind, id.as_str())?.json).ok()
     };
     let workload = Spec::KINDS.into_iter().find_map(read);
     let grant = grant.filter(|it| it.worker == worker.as_str() && it.task.workload == *id);
-    // The signing key of its grant may have been retired.
-    let is_placed = workload.iter().flat_map(|it| &it.status.gang).any(|it| it.worker == *worker);
+
+    // Also accept a current placement, because the key that signed the grant may have been retired.
+    let is_placed = workload
+        .iter()
+        .flat_map(|record| &record.status.gang)
+        .any(|placement| placement.worker == *worker);
     let mut keys =
         Vec::from_iter((is_placed || grant.is_some()).then(|| (format!("jobs/{id}/"), true)));
+
     if let Some((workload, grant)) = workload.filter(|it| !it.status.phase.is_terminal()).zip(grant)
         && let Some(copies_code) = grant.copies_code
     {
@@ -112,14 +122,17 @@ fn keys_of_worker(records: &Records, worker: &Name, id: &Name, grant: Option<Gra
     keys
 }
 
-/// The key of an address in the store that is a step's output or a model. The leader has checked whose it is.
+/// Converts a URI to an object key, if it names a step output or a model inside the store. The
+/// leader has already checked who owns it.
 fn key_in(store: &str, address: &str, is_written: bool) -> Option<(String, bool)> {
     let key = address.strip_prefix(store.trim_end_matches('/'))?.strip_prefix('/')?;
     let key = key.trim_end_matches('/');
     let is_written = is_written && key.starts_with("pipelines/");
+
     let parts: Vec<&str> = key.split('/').collect();
     match parts[..] {
-        // A policy takes it as a prefix, which must not fit the name of another owner.
+        // A policy treats the key as a prefix, so the slash keeps it from matching another owner's
+        // name.
         ["pipelines", _, "runs", _] | ["imported", _] => Some((format!("{key}/"), is_written)),
         ["pipelines", _, "runs", _, ..] | ["jobs" | "imported", _, _, ..] => {
             Some((key.to_owned(), is_written))
@@ -128,11 +141,12 @@ fn key_in(store: &str, address: &str, is_written: bool) -> Option<(String, bool)
     }
 }
 
-/// The route, if the store has a role.
+/// Returns the credentials route, or an empty router if the store has no role configured.
 pub(super) fn routes(gate: Gate, keys: SigningKeys, store: StoreSection) -> Router {
     if store.s3.role.is_empty() {
         return Router::new();
     }
+
     let answer = async |State(shared): State<Arc<Shared>>, headers: HeaderMap, grant: String| {
         let found = shared.issue(gateway::bearer(&headers).unwrap_or_default(), &grant).await;
         found.map_err(|refused| (refused.status, refused.message))
@@ -153,6 +167,7 @@ impl Shared {
     async fn issue(&self, shown: &str, body: &str) -> Result<String, Refused> {
         let Self { gate, store, .. } = self;
         gate.ready().await?;
+
         if let Some(worker) = gate.worker(shown) {
             gate.check_leader()?;
             let (id, signed) = body.split_once(' ').unwrap_or_default();
@@ -163,25 +178,32 @@ impl Shared {
             } else {
                 keys.extend(Base::of(&gate.records()).map(|base| (base.mark_key(), false)));
             }
+
             let policy = issued::policy(&Reach::default(), &store.uri, &keys, &[]);
             let issued = self.assume(&format!("worker.{worker}"), Some(policy)).await?;
             let id = id.filter(|_| keys.len() > OF_ALL_WORKERS.len());
             gate.given(worker, WHAT, &id.map(|id| format!("run/{id}")).unwrap_or_default());
             return Ok(issued);
         }
+
         let found = gate.identify(shown).zip(self.read(body));
         let found = found.filter(|(it, grant)| it.proof == Proof::Job(grant.task.clone()));
         let Some((caller, Grant { task, mut keys, data, .. })) = found else {
             let text = "only workers and their tasks get keys for the store";
             return Err(gate.refuse(&Caller::default(), WHAT, text));
         };
-        keys.extend(data.iter().filter_map(|it| key_in(&store.uri, &it.0, it.1)));
-        let named = Vec::from_iter(data.into_iter().map(|it| it.0));
+
+        keys.extend(
+            data.iter().filter_map(|(uri, is_written)| key_in(&store.uri, uri, *is_written)),
+        );
+        let named = Vec::from_iter(data.into_iter().map(|(uri, _)| uri));
+
         let pass = gate.admit(caller, WHAT).await?;
         let tenant = coordinator_core::tenant::of(&pass.records(), &task.workload, String::new);
-        // Roles may have been turned off since its start.
+        // Roles may have been turned off since the task started.
         let policy = tenant
             .map(|it| issued::policy(&reach::of(&it, &store.uri, &[]), &store.uri, &keys, &named));
+
         let issued = self.assume(&format!("task.{}", task.workload), policy).await?;
         pass.counted(&format!("run/{}", task.workload));
         Ok(issued)
@@ -189,7 +211,8 @@ impl Shared {
 
     async fn assume(&self, holder: &str, policy: Option<Value>) -> Result<String, Refused> {
         let issued = issued::issue(&self.store, holder, policy.as_ref()).await;
-        let failed = |message| {
+        let failed = |error: issued::IssueError| {
+            let message = error.to_string();
             tracing::warn!(holder, "{message}");
             Refused { status: StatusCode::BAD_GATEWAY, message }
         };
@@ -212,7 +235,11 @@ mod tests {
             ("c2/jobs/j/model", None),
         ] {
             let found = key_in("s3://b/c", &format!("s3://b/{address}"), true);
-            assert_eq!(found.as_ref().map(|it| (it.0.as_str(), it.1)), expected, "{address}");
+            assert_eq!(
+                found.as_ref().map(|(key, is_written)| (key.as_str(), *is_written)),
+                expected,
+                "{address}"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The file with the records that have left Raft. It only repeats the segments in the store, so it is deleted if it is
-//! damaged or has another layout.
+//! The index file for records that have left Raft. The file only mirrors the archive segments in
+//! the store, so it is deleted if it is damaged or has another layout.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -19,15 +19,15 @@ use super::documents::{self, Dictionaries, Packed};
 use super::select::Selection;
 use super::table::{self, Listing};
 
-/// Grows with every change of the tables, or of the meaning of a cell.
+/// Increase this whenever the tables or the meaning of a cell change.
 const FORMAT: u32 = 6;
 /// Free space below which no more records should be archived.
 const ROOM_BYTES: u64 = 16 << 20;
-/// Longest time that a request waits for segments.
+/// How long a request waits for segments to load.
 const LOAD_WAIT: Duration = Duration::from_secs(8);
-/// Reading a record takes longer than storing it, so this is done on up to so many threads.
+/// Parsing a record takes longer than storing it, so parsing uses up to this many threads.
 const THREADS_MAX: usize = 4;
-/// Fewer records get no thread of their own.
+/// The fewest records that justify an extra thread.
 const SHARE_MIN: usize = if cfg!(test) { 4 } else { 256 };
 
 const SCHEMA: &str = "
@@ -39,10 +39,11 @@ const SCHEMA: &str = "
     PRAGMA wal_autocheckpoint = 1000;
     PRAGMA cache_size = -32768;
     CREATE TABLE IF NOT EXISTS progress (layout TEXT, position INTEGER);";
-/// For each connection. The kernel caches the file, and a larger cache would grow with the history.
+/// The cache is small, because the kernel caches the file and a larger cache would grow with the
+/// history.
 const SETTINGS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;";
 
-/// Why the index cannot be used.
+/// The reason that the index cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IndexError {
     #[error("cannot use the index of the records: {0}")]
@@ -71,17 +72,17 @@ type Result<T> = std::result::Result<T, IndexError>;
 #[derive(Debug, Default)]
 struct Progress {
     position: u64,
-    /// Why the next segment is not loaded.
+    /// The reason that the next segment cannot be loaded.
     stall: Option<String>,
 }
 
-/// The archived records. All calls block, except [`Archived::reach`].
+/// The index of archived records. All calls block, except [`ArchiveIndex::wait_for_position`].
 #[derive(Debug)]
 pub(crate) struct Archived {
     path: PathBuf,
     layout: String,
     writer: Mutex<Connection>,
-    /// For short reads, which must wait for nothing else.
+    /// The connection for short reads, which must not wait behind long ones.
     points: Mutex<Connection>,
     lists: Mutex<Connection>,
     progress: watch::Sender<Progress>,
@@ -98,12 +99,12 @@ impl Archived {
         Ok(Self { path, layout, writer, points, lists, progress })
     }
 
-    /// Up to where the segments are loaded; 0: none is.
+    /// Returns the position up to which segments are loaded, or 0 if none is.
     pub(crate) fn position(&self) -> u64 {
         self.progress.borrow().position
     }
 
-    /// Applies the entries between two positions, all or none. `None` deletes a record.
+    /// Atomically applies the entries between two positions. `None` deletes a record.
     pub(crate) fn load(
         &self,
         from: u64,
@@ -118,6 +119,7 @@ impl Archived {
                 self.progress.send_replace(Progress { position: found, stall: None });
                 return Err(IndexError::Moved);
             }
+
             let mut dictionaries = Dictionaries::default();
             for (key, record) in &entries {
                 record
@@ -126,6 +128,7 @@ impl Archived {
                     .transpose()?;
             }
             let prepared = prepare(&mut entries, &dictionaries);
+
             let mut table = table::Writer::new(&db);
             let mut documents = documents::Writer::new(&db, &dictionaries);
             for ((key, _), prepared) in entries.into_iter().zip(prepared) {
@@ -137,12 +140,14 @@ impl Archived {
                     documents.insert(table.insert(key, version, listing)?, packed)?;
                 }
             }
+
             table.finish()?;
             documents.finish()?;
             db.execute("UPDATE progress SET position = ?", [to.cast_signed()])?;
             db.commit()?;
+
             self.progress.send_replace(Progress { position: to, stall: None });
-            // Its cache is only for the pages of one batch.
+            // The writer's page cache is useful only within one batch.
             Ok(connection.execute_batch("PRAGMA shrink_memory")?)
         })
     }
@@ -151,7 +156,8 @@ impl Archived {
         self.with(&self.points, |db| Ok(get(db, kind, id)?))
     }
 
-    /// The first records of a kind whose ids begin with `id_prefix`, from the id `from` on.
+    /// Returns up to `limit` records of a kind whose ids begin with `id_prefix`, starting at the id
+    /// `from`.
     pub(crate) fn list(
         &self,
         kind: &str,
@@ -169,14 +175,16 @@ impl Archived {
         })
     }
 
-    /// Some records of any kind that have an id in a field, such as that of their parent.
+    /// Returns the keys of up to `limit` records of any kind whose `field` (such as the parent)
+    /// equals `id`.
     pub(crate) fn having(&self, field: &str, id: &str, limit: usize) -> Result<Vec<RecordKey>> {
         let predicate = Predicate::OneOf(vec![Cell { key: Key::parse(id), text: None }]);
         let test = Test { field: field.to_owned(), predicate, is_negated: false };
         self.keys(KINDS.iter().map(|kind| Selection::of(kind.name(), &test)), limit)
     }
 
-    /// The records of a kind that ended first, and before a time.
+    /// Returns the keys of up to `limit` records of a kind that ended before `cutoff_ms`, earliest
+    /// first.
     pub(crate) fn ended_before(&self, kind: &str, ms: u64, limit: usize) -> Result<Vec<RecordKey>> {
         let predicate = Predicate::Compares("<", Key::Integer(ms.try_into().unwrap_or(i64::MAX)));
         let test = Test { field: "ended".to_owned(), predicate, is_negated: false };
@@ -198,7 +206,7 @@ impl Archived {
         })
     }
 
-    /// For long reads. They see one state, which has at least the position `needed`.
+    /// Runs a long read on a consistent snapshot that has reached at least `min_position`.
     pub(super) fn read<T>(
         &self,
         needed: u64,
@@ -232,9 +240,10 @@ impl Archived {
         self.progress.send_replace(Progress::default());
         let mut all = [writer, lock(&self.lists), lock(&self.points)];
         for db in &mut all {
-            // Without tables, so that reads fail if no new file can be opened.
+            // The placeholder has no tables, so reads fail if no new file can be opened.
             **db = Connection::open_in_memory()?;
         }
+
         remove(&self.path);
         let (connections, position) = open(&self.path, &self.layout)?;
         all.iter_mut().zip(connections).for_each(|(db, new)| **db = new);
@@ -250,7 +259,7 @@ impl Archived {
         u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()) >= ROOM_BYTES.into()
     }
 
-    /// Notes why the next segment cannot be loaded, for those who wait for it.
+    /// Records why the next segment cannot be loaded, so that waiting requests can report it.
     pub(crate) fn stalls(&self, why: String) {
         self.progress.send_modify(|progress| progress.stall = Some(why));
     }
@@ -262,6 +271,7 @@ impl Archived {
         if tokio::time::timeout(LOAD_WAIT, loaded).await.is_ok() {
             return Ok(());
         }
+
         let progress = self.progress.borrow();
         Err(Status::unavailable(format!(
             "the leader has loaded {} of {position} segments of records that have ended: {}",
@@ -271,7 +281,8 @@ impl Archived {
     }
 }
 
-/// The version, the cells and the document of each entry that is no deletion.
+/// Computes each entry's version, cells and compressed document, in parallel. Deletions give
+/// `None`.
 fn prepare(
     entries: &mut [(RecordKey, Option<Versioned>)],
     dictionaries: &Dictionaries,
@@ -284,6 +295,7 @@ fn prepare(
             Some((record.version, listing, pack(key, &record.json)))
         }))
     };
+
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     let length = entries.len().div_ceil(threads).max(SHARE_MIN);
     std::thread::scope(|scope| {
@@ -307,8 +319,8 @@ pub(super) fn get(db: &Connection, kind: &str, id: &str) -> rusqlite::Result<Opt
     db.prepare_cached(&text)?.query_row([kind, id], documents::read).optional()
 }
 
-/// Visits the records of a kind whose ids begin with `id_prefix`, in their order and from the id `from` on, as long as
-/// `visit` returns true.
+/// Visits the records of a kind whose ids begin with `id_prefix`, in id order starting at `from`,
+/// until `visit` returns `false`.
 pub(super) fn each(
     db: &Connection,
     kind: &str,
@@ -328,10 +340,11 @@ pub(super) fn each(
     Ok(())
 }
 
-/// Opens the file, or else a database in memory: a coordinator with a full disk can still be read.
+/// Opens the file, falling back to an in-memory database so that a coordinator with a full disk can
+/// still be read.
 fn open(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
     static NUMBER: AtomicU64 = AtomicU64::new(0);
-    // An absolute path is never taken for a URI.
+    // SQLite never mistakes an absolute path for a URI.
     let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let opened = connect(&file, layout).or_else(|error| {
         if !error.is_damage() && !matches!(error, IndexError::Foreign) {
@@ -341,6 +354,7 @@ fn open(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
         remove(path);
         connect(&file, layout)
     });
+
     opened.or_else(|error| {
         warn!(%error, path = %path.display(), "the index is kept in memory until the next start");
         let name = format!("file:/index-{}?vfs=memdb", NUMBER.fetch_add(1, Ordering::Relaxed));
@@ -356,12 +370,14 @@ fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
     };
     let writer = connection()?;
     writer.execute_batch(SCHEMA)?;
-    let found =
-        writer.query_row("SELECT layout FROM progress", [], |found| found.get::<_, String>(0));
-    match found.optional()? {
-        Some(found) if found == layout => {}
+
+    let stored_layout =
+        writer.query_row("SELECT layout FROM progress", [], |row| row.get::<_, String>(0));
+    match stored_layout.optional()? {
+        Some(stored) if stored == layout => {}
         Some(_) => return Err(IndexError::Foreign),
-        // Its writer was killed while it created the tables, and may have been another release.
+        // The process that created the tables was killed part-way, and may have been another
+        // release.
         None if writer.table_exists(None::<&str>, "documents")? => return Err(IndexError::Foreign),
         None => {
             table::create(&writer)?;
@@ -369,13 +385,14 @@ fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
             writer.execute("INSERT INTO progress VALUES (?, 0)", [layout])?;
         }
     }
+
     let position = position(&writer)?;
     Ok(([writer, connection()?, connection()?], position))
 }
 
 fn remove(path: &Path) {
     for ending in ["sqlite-wal", "sqlite-shm", "sqlite"] {
-        // If a file stays, opening it reports what is wrong with it.
+        // If a file cannot be removed, opening it later reports the problem.
         let _ = std::fs::remove_file(path.with_extension(ending));
     }
 }

@@ -1,7 +1,10 @@
-//! Blocks: up to [`RECORDS_MAX`] records of one kind, in the order of their creation, with a column for each field.
+//! Index blocks: up to [`BLOCK_RECORDS_MAX`] records of one kind, in creation order, with a column
+//! for each field. A record's *position* is its offset in the block, and its *place* is the block
+//! number plus that position.
 //!
-//! A block never changes, except that records are marked as deleted. New records make a new block, which absorbs the small
-//! ones. So a record is rewritten only a few times, and loading takes no longer when there are many already.
+//! A block never changes, except that records are marked as deleted. New records form a new block,
+//! which absorbs the small blocks. Each record is therefore rewritten only a few times, and loading
+//! does not slow down as the index grows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,7 +16,7 @@ use super::value::damaged;
 
 pub(super) const RECORDS_MAX: usize = if cfg!(test) { 12 } else { 16_384 };
 
-/// Positions in a block.
+/// A bit set of positions in a block.
 #[derive(Clone)]
 pub(super) struct Set(Vec<u64>);
 
@@ -38,7 +41,7 @@ impl Set {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Keeps those that are in the other one, or those that are not.
+    /// Keeps the positions that are in `other`, or with `is_negated` those that are not.
     pub(super) fn keep(&mut self, other: &Self, is_negated: bool) {
         let flipped = if is_negated { u64::MAX } else { 0 };
         self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= other ^ flipped);
@@ -65,18 +68,18 @@ pub(super) struct Member {
 }
 
 pub(super) struct Block {
-    /// That of its first place, too.
+    /// The block number, which is also the place of its first record.
     pub(super) number: i64,
-    /// With the deleted records.
+    /// The number of records, including deleted ones.
     pub(super) size: usize,
-    /// When its first and its last record were created.
+    /// The creation times of the block's first and last record.
     pub(super) times: (i64, i64),
     chunks: Range<i64>,
     pub(super) deleted: Vec<u16>,
 }
 
 impl Block {
-    /// The blocks of a kind, by their numbers.
+    /// Returns a kind's blocks, ordered by number.
     pub(super) fn all(db: &Connection, kind: &str) -> Result<Vec<Self>> {
         let text = "SELECT block, size, oldest, newest, first_chunk, end_chunk, deleted FROM blocks WHERE kind = ? \
                     ORDER BY block";
@@ -92,7 +95,8 @@ impl Block {
         db.prepare_cached(text)?.query_map([kind], block)?.collect()
     }
 
-    /// Marks a place as deleted, in memory. Returns which of [`Block::all`] has it.
+    /// Marks a place as deleted, in memory only. Returns the index of its block in `blocks`, which
+    /// must come from [`IndexBlock::load_all`].
     pub(super) fn delete(all: &mut [Self], place: i64) -> Result<usize> {
         let at = all.partition_point(|it| it.number <= place).checked_sub(1).ok_or_else(damaged)?;
         all[at].deleted.push((place - all[at].number) as u16);
@@ -110,7 +114,7 @@ impl Block {
         self.size.saturating_sub(self.deleted.len())
     }
 
-    /// The records that are not deleted.
+    /// Returns the positions of the records that are not deleted.
     pub(super) fn present(&self) -> Set {
         let (mut all, mut deleted) = (Set(vec![u64::MAX; self.size / 64]), Set::empty(self));
         all.0.extend((!self.size.is_multiple_of(64)).then(|| (1 << (self.size % 64)) - 1));
@@ -119,7 +123,7 @@ impl Block {
         all
     }
 
-    /// A record that is not deleted.
+    /// Returns the record at `position`, which must not be deleted.
     pub(super) fn member(&self, db: &Connection, position: u16) -> Result<Member> {
         let mut statement =
             db.prepare_cached("SELECT created, id, row FROM places WHERE place = ?")?;
@@ -127,7 +131,7 @@ impl Block {
         found.optional()?.ok_or_else(damaged)
     }
 
-    /// Removes its places, and returns its records in their order.
+    /// Deletes the block's rows from the `places` table, and returns its records in order.
     fn take_members(&self, db: &Connection) -> Result<Vec<Member>> {
         let places = [self.number, self.number + self.size as i64];
         let text =
@@ -155,8 +159,8 @@ fn member(found: &rusqlite::Row<'_>) -> Result<Member> {
     Ok(Member { created: found.get(0)?, id: found.get(1)?, row: found.get(2)? })
 }
 
-/// Takes out the blocks that are to be merged with so many new records: those that are at most twice as large, and those
-/// that have lost half of their records.
+/// Removes and returns the blocks to merge with `count` new records: those that are at most twice
+/// as large, and those that have lost half of their records.
 pub(super) fn absorbed(blocks: &mut Vec<Block>, mut count: usize) -> Vec<Block> {
     blocks.sort_by_key(Block::count);
     let is_absorbed = |block: &mut Block| {
@@ -168,8 +172,8 @@ pub(super) fn absorbed(blocks: &mut Vec<Block>, mut count: usize) -> Vec<Block> 
     blocks.extract_if(.., is_absorbed).collect()
 }
 
-/// Replaces the `former` blocks by one that also has new records. `cells`: those of the new ones by their fields, with
-/// their positions in `new`.
+/// Replaces `old_blocks` with one block that also contains `new_members`. `cells` holds the new
+/// members' cells by field, each with its position in `new_members`.
 pub(super) fn write(
     db: &Connection,
     kind: &str,
@@ -181,7 +185,7 @@ pub(super) fn write(
     let last = db.prepare_cached(text)?.query_row([], |found| Ok((found.get(0)?, found.get(1)?)));
     let (number, first_chunk): (i64, i64) = last.optional()?.unwrap_or_default();
 
-    // For each former block, and then for the new records: where each position is now.
+    // Maps old positions to new ones: one list per old block, followed by one for the new members.
     let mut moved: Vec<Vec<Option<u16>>> = former.iter().map(|it| vec![None; it.size]).collect();
     moved.push(vec![None; new.len()]);
     let mut all: Vec<_> = new.into_iter().zip(0..).map(|(it, at)| (it, former.len(), at)).collect();
@@ -193,6 +197,7 @@ pub(super) fn write(
             fields.extend(block.fields(db)?);
         }
     }
+
     all.sort();
     let mut insert = db.prepare_cached("INSERT INTO places VALUES (?, ?, ?, ?)")?;
     for ((Member { created, id, row }, source, at), position) in all.iter().zip(0_u16..) {
@@ -201,7 +206,7 @@ pub(super) fn write(
     }
     let now = |source: usize, at: u16| *moved[source].get(usize::from(at))?;
 
-    // One column at a time, because runs can have thousands of fields.
+    // Merge one column at a time, because runs can have thousands of fields.
     let mut next_chunk = first_chunk;
     for field in fields {
         let mut chunks = Vec::new();
@@ -209,6 +214,7 @@ pub(super) fn write(
             let Some(column) = Column::read(db, field, block.number)? else { continue };
             chunks.extend(column.chunks()?.into_iter().map(|chunk| (source, chunk)));
         }
+
         let own = cells.remove(&field).unwrap_or_default().into_iter();
         let mut merged: Vec<Placed<'_>> =
             own.filter_map(|(value, at)| Some((value, now(former.len(), at)?))).collect();
@@ -219,12 +225,15 @@ pub(super) fn write(
             }
         }
         if !merged.is_empty() {
-            column::write(db, (field, number), merged, &mut next_chunk)?;
+            column::write(db, field, number, merged, &mut next_chunk)?;
         }
     }
+
     former.iter().try_for_each(|block| block.remove(db))?;
-    if let Some((oldest, newest)) = all.first().zip(all.last()) {
-        let (size, oldest, newest) = (all.len() as i64, oldest.0.created, newest.0.created);
+    if let Some(((oldest, ..), (newest, ..))) = all.first().zip(all.last()) {
+        let size = all.len() as i64;
+        let oldest = oldest.created;
+        let newest = newest.created;
         let values = params![number, kind, size, oldest, newest, first_chunk, next_chunk];
         db.prepare_cached("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, x'')")?
             .execute(values)?;

@@ -1,7 +1,9 @@
-//! The cells of one field in one block: the distinct values in their order, each with the positions of its records.
+//! A column holds one field's cells in one block: the sorted distinct values, each with the
+//! positions of its records.
 //!
-//! A column is cut into *chunks*, and knows the first and the last key of each, so a search reads only those that matter.
-//! If there are several, a Bloom filter of trigrams for each follows the last one.
+//! A column is split into *chunks*, and stores each chunk's first and last key, so a search reads
+//! only the relevant chunks. If there are several chunks, their trigram Bloom filters are stored
+//! after the last one.
 
 use std::ops::Range;
 
@@ -9,7 +11,7 @@ use rusqlite::{Connection, OptionalExtension, Result, params};
 
 use super::value::{Put, Reader, Value, damaged};
 
-/// A chunk ends with the key at which its values have so many bytes.
+/// A chunk ends at the first key boundary after its values reach this size.
 const CHUNK_BYTES: usize = if cfg!(test) { 20 } else { 6_000 };
 /// Bytes of text for each byte of a Bloom filter.
 const TEXT_PER_FILTER_BYTE: usize = 16;
@@ -25,7 +27,8 @@ pub(super) fn decode_positions(bytes: &[u8]) -> Vec<u16> {
     bytes.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair)).collect()
 }
 
-/// The bytes and bits of a filter with `length` bytes that stand for the trigrams of a text.
+/// Returns the byte index and bit mask of each trigram of `text`, in a Bloom filter of `length`
+/// bytes.
 fn trigrams(text: &[u8], length: usize) -> impl Iterator<Item = (usize, u8)> {
     let hashes = text.iter().scan(0_u32, |last, byte| {
         *last = *last << 8 | u32::from(*byte);
@@ -44,10 +47,11 @@ fn filter(cells: &[Placed<'_>]) -> Vec<u8> {
     filter
 }
 
-/// Writes a column that has cells. Its chunks get the numbers from `next` on.
+/// Writes a non-empty column. The chunks are numbered from `next_chunk` on.
 pub(super) fn write(
     db: &Connection,
-    (field, block): (i64, i64),
+    field: i64,
+    block: i64,
     mut cells: Vec<Placed<'_>>,
     next: &mut i64,
 ) -> Result<()> {
@@ -57,49 +61,55 @@ pub(super) fn write(
         *next += 1;
         db.prepare_cached("INSERT INTO chunks VALUES (?, ?)")?.execute(params![*next - 1, bytes])
     };
+
     let (mut values, mut taken) = (Vec::new(), 0..0);
     for same in cells.chunk_by(|a, b| a.0 == b.0) {
         values.put_number(same.len());
         values.put_value(same[0].0);
         taken.end += same.len();
         let (key, following) = (same[0].0.key, cells.get(taken.end));
-        if following.is_some_and(|it| values.len() < CHUNK_BYTES || it.0.key == key) {
+        if following.is_some_and(|(value, _)| values.len() < CHUNK_BYTES || value.key == key) {
             continue;
         }
+
         let part = &cells[taken.clone()];
         let mut chunk = Vec::new();
         chunk.put_bytes(&std::mem::take(&mut values));
         chunk.put_number(part.len());
-        // Most fields have one value in all records of a block.
+        // Omit the positions if they are just 0, 1, 2, …: most fields have the same value in all
+        // records of a block.
         if !part.iter().zip(0..).all(|(cell, position)| cell.1 == position) {
             chunk.extend(part.iter().flat_map(|cell| cell.1.to_le_bytes()));
         }
         insert(&chunk)?;
+
         bounds.put_bytes(part[0].0.key);
         bounds.put_bytes(key);
         parts.push(part);
         taken.start = taken.end;
     }
+
     if parts.len() > 1 {
         let mut filters = Vec::new();
         parts.iter().for_each(|part| filters.put_bytes(&filter(part)));
         insert(&filters)?;
     }
+
     let values = params![field, block, cells.len() as i64, first, bounds];
     db.prepare_cached("INSERT INTO columns VALUES (?, ?, ?, ?, ?)")?.execute(values).map(drop)
 }
 
-/// A column before any of its chunks is read.
+/// A column's metadata. The chunks are read on demand.
 pub(super) struct Column<'a> {
     db: &'a Connection,
-    /// With those of deleted records.
+    /// The number of cells, including those of deleted records.
     pub(super) cells: usize,
     first_chunk: i64,
     bounds: Vec<u8>,
 }
 
 impl<'a> Column<'a> {
-    /// `None`: no record of the block has the field.
+    /// Reads a column's metadata. Returns `None` if no record in the block has the field.
     pub(super) fn read(db: &'a Connection, field: i64, block: i64) -> Result<Option<Self>> {
         let text = "SELECT cells, first_chunk, bounds FROM columns WHERE field = ? AND block = ?";
         let column = |found: &rusqlite::Row<'_>| {
@@ -109,15 +119,15 @@ impl<'a> Column<'a> {
         db.prepare_cached(text)?.query_row([field, block], column).optional()
     }
 
-    /// The first and the last key of each chunk.
+    /// Returns the first and last key of each chunk.
     pub(super) fn bounds(&self) -> Result<Vec<(&[u8], &[u8])>> {
         Reader(&self.bounds).all(|reader| Some((reader.bytes()?, reader.bytes()?)))
     }
 
     fn bytes(&self, number: usize) -> Result<Vec<u8>> {
         let mut statement = self.db.prepare_cached("SELECT bytes FROM chunks WHERE chunk = ?")?;
-        let found = statement.query_row([self.first_chunk + number as i64], |found| found.get(0));
-        found.optional()?.ok_or_else(damaged)
+        let result = statement.query_row([self.first_chunk + number as i64], |row| row.get(0));
+        result.optional()?.ok_or_else(damaged)
     }
 
     pub(super) fn chunk(&self, number: usize) -> Result<Chunk> {
@@ -136,11 +146,12 @@ impl<'a> Column<'a> {
         (0..self.bounds()?.len()).map(|number| self.chunk(number)).collect()
     }
 
-    /// For each of its `chunks`, whether one of its texts may contain a part.
+    /// Returns, for each chunk, whether one of its strings may contain `substring`.
     pub(super) fn may_contain(&self, chunks: usize, part: &str) -> Result<Vec<bool>> {
         if chunks == 1 {
             return Ok(vec![true]);
         }
+
         let has_part = |filter: &[u8]| {
             let mut bits = trigrams(part.as_bytes(), filter.len());
             !filter.is_empty() && bits.all(|(byte, bit)| filter[byte] & bit != 0)
@@ -150,15 +161,15 @@ impl<'a> Column<'a> {
     }
 }
 
-/// Some values of a column. Those with one key are in one chunk.
+/// A run of a column's values. All values with the same key are in the same chunk.
 pub(super) struct Chunk {
     bytes: Vec<u8>,
-    /// Those of each value are ascending.
+    /// The record positions, grouped by value and ascending within each group.
     pub(super) positions: Vec<u16>,
 }
 
 impl Chunk {
-    /// The values in their order, each with its part of `positions`.
+    /// Returns the sorted values, each with its range in `positions`.
     pub(super) fn values(&self) -> Result<Vec<(Value<'_>, Range<usize>)>> {
         let mut end = 0_usize;
         Reader(Reader(&self.bytes).bytes().ok_or_else(damaged)?).all(|reader| {

@@ -1,5 +1,5 @@
-//! The documents of the archived records. Those of one kind are much alike, so each is compressed with an earlier one as
-//! zstd's dictionary, and takes a twentieth of its size.
+//! Stores the JSON documents of archived records. Documents of one kind are very similar, so each
+//! is compressed with an earlier one as its zstd dictionary, which shrinks it to a twentieth.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
@@ -12,18 +12,20 @@ use zstd::zstd_safe::{CParameter, get_frame_content_size};
 
 use super::value::damaged;
 
-/// A document without a dictionary is not compressed. A dictionary goes with the last document that uses it.
+/// A document without a dictionary is not compressed. A dictionary is deleted with the last
+/// document that uses it.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS documents (row INTEGER PRIMARY KEY, dictionary INTEGER, bytes BLOB);
     CREATE TABLE IF NOT EXISTS dictionaries (dictionary INTEGER PRIMARY KEY, kind TEXT, uses INTEGER, bytes BLOB);
     CREATE INDEX IF NOT EXISTS dictionaries_of_kind ON dictionaries (kind);";
-/// The version, the document and its dictionary for [`read`], and the id.
+/// Selects the version, document and dictionary for [`parse_document`], followed by the id.
 pub(super) const SELECT: &str = "SELECT version, documents.bytes, dictionaries.bytes, id FROM records \
                                  CROSS JOIN documents USING (row) LEFT JOIN dictionaries USING (dictionary)";
 /// Shorter documents are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 128;
 const DICTIONARY_BYTES_MAX: usize = 32 << 10;
-/// A batch gets a new dictionary if the newest one has so many documents, because documents change over time.
+/// A batch gets a new dictionary once this many documents use the newest one, because documents
+/// change over time.
 const USES_MAX: i64 = if cfg!(test) { 5 } else { 1_000 };
 
 /// A document as it is stored.
@@ -32,16 +34,17 @@ pub(super) struct Packed {
     bytes: Vec<u8>,
 }
 
-/// The dictionaries of one batch, with their numbers, by kind.
+/// The dictionary that one batch uses for each kind, with its number.
 #[derive(Default)]
 pub(super) struct Dictionaries(BTreeMap<String, (i64, Vec<u8>)>);
 
 impl Dictionaries {
-    /// Makes sure that there is one for a document.
+    /// Makes sure that the batch has a dictionary for this document's kind.
     pub(super) fn provide(&mut self, db: &Connection, kind: &str, json: &[u8]) -> Result<()> {
         if json.len() < COMPRESSED_BYTES_MIN || self.0.contains_key(kind) {
             return Ok(());
         }
+
         let text = "SELECT dictionary, bytes, uses FROM dictionaries WHERE kind = ? ORDER BY dictionary DESC";
         let read = |found: &rusqlite::Row<'_>| Ok((found.get(0)?, found.get(1)?, found.get(2)?));
         let dictionary = match db.prepare_cached(text)?.query_row([kind], read).optional()? {
@@ -52,11 +55,13 @@ impl Dictionaries {
                 (db.prepare_cached(text)?.insert(params![kind, bytes])?, bytes)
             }
         };
+
         self.0.insert(kind.to_owned(), dictionary);
         Ok(())
     }
 
-    /// A function that compresses documents, for one thread. What zstd has no memory for stays as it is.
+    /// Returns a function that compresses documents, for use on one thread. A document stays
+    /// uncompressed if zstd runs out of memory.
     pub(super) fn packer(&self) -> impl FnMut(&RecordKey, &[u8]) -> Packed {
         let mut compressors = BTreeMap::new();
         let mut compress = move |number: i64, dictionary: &[u8], json: &[u8]| -> io::Result<_> {
@@ -68,9 +73,10 @@ impl Dictionaries {
                     new.insert(compressor)
                 }
             };
-            // Without the spare room of its buffer.
+            // Copy the result, to drop the buffer's spare capacity.
             Ok(compressor.compress(json)?.as_slice().to_vec())
         };
+
         move |key, json| {
             let dictionary = self.0.get(&key.kind).filter(|_| json.len() >= COMPRESSED_BYTES_MIN);
             match dictionary.map(|(number, bytes)| (*number, compress(*number, bytes, json))) {
@@ -81,10 +87,10 @@ impl Dictionaries {
     }
 }
 
-/// Changes documents within one transaction. [`Writer::finish`] must come before the commit.
+/// Changes documents within one transaction. Call [`DocumentWriter::finish`] before committing.
 pub(super) struct Writer<'a> {
     db: &'a Connection,
-    /// How many more documents each dictionary has.
+    /// The change in each dictionary's use count.
     uses: BTreeMap<i64, i64>,
 }
 
@@ -123,13 +129,14 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// A result of [`SELECT`].
+/// Decodes a row returned by [`SELECT_DOCUMENT`].
 pub(super) fn read(found: &rusqlite::Row<'_>) -> Result<Versioned> {
     let bytes = found.get_ref(1)?.as_blob()?;
     let decompress = |dictionary| {
         let length = get_frame_content_size(bytes).ok()?.filter(|it| *it <= SEGMENT_BYTES_MAX)?;
         Decompressor::with_dictionary(dictionary).ok()?.decompress(bytes, length as usize).ok()
     };
+
     let json = match found.get_ref(2)?.as_blob_or_null()? {
         Some(dictionary) => decompress(dictionary).ok_or_else(damaged)?.into(),
         None => bytes.into(),

@@ -1,4 +1,5 @@
-//! What lists of runs take from the records of experiments: their titles, and which of them are discarded.
+//! The experiment data that run lists depend on: experiment titles, and which experiments are
+//! discarded.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use serde_json::Value;
 
 use super::select::Selection;
 
-/// Replaces titles in the conditions for `experiment` by ids. A number is always an id.
+/// Replaces titles with ids in the `experiment` conditions. A number is always treated as an id.
 pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(), Refusal> {
     let names = [Operator::Equal, Operator::NotEqual, Operator::In, Operator::NotIn];
     for condition in query.filter.iter_mut().filter(|it| it.field == "experiment") {
@@ -20,6 +21,7 @@ pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(),
                 "`experiment` is compared with =, !=, in or not in".into(),
             ));
         }
+
         let values = match &mut condition.value {
             Value::Array(values) => values.as_mut_slice(),
             value => std::slice::from_mut(value),
@@ -56,7 +58,8 @@ impl Discarded {
         Self { ids, outside: Test { is_negated: true, ..inside.clone() }, inside }
     }
 
-    /// Selections without a common record that together give what this one means.
+    /// Expands a selection so that runs inherit `discarded` from their experiment. The returned
+    /// selections are disjoint.
     pub(super) fn widen<'a>(&'a self, mut own: Selection<'a>) -> Vec<Selection<'a>> {
         let is_about = |test: &Test| test.field == "discarded";
         let asked: Vec<bool> =
@@ -64,6 +67,7 @@ impl Discarded {
         if asked.is_empty() || self.ids.is_empty() || !RUN_KINDS.contains(&own.kind) {
             return vec![own];
         }
+
         let others = own.tests.iter().copied().filter(|it| !is_about(it));
         let inherited = Selection { tests: others.chain([&self.inside]).collect(), ..own };
         own.tests.push(&self.outside);

@@ -1,4 +1,4 @@
-//! Answers lists from the live records and the archived ones together.
+//! Answers list queries by combining the live records with the archived ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +17,11 @@ use super::select::{Place, Selection};
 use super::table::Listing;
 use super::{archived, table};
 
-/// The cells of the records in Raft, in memory. They are only brought up to date when a list needs them.
+/// The in-memory index of the records in Raft. It is updated only when a list query needs it.
 #[derive(Debug)]
 pub(super) struct Live {
     db: Connection,
-    /// The version of the records that it has; absent: none yet.
+    /// The log index that this index reflects. `None` before the first update.
     pub(super) applied: Option<u64>,
 }
 
@@ -34,7 +34,8 @@ impl Live {
         Ok(Self { db, applied: None })
     }
 
-    /// `written`: the keys that were written since `applied`, if they are known.
+    /// Brings the index up to date with `records`. `written` lists the keys written since
+    /// `applied`, if they are known.
     pub(super) fn follow(
         &mut self,
         records: &Records,
@@ -48,6 +49,7 @@ impl Live {
                 live.map(|(key, _)| key.clone()).chain(table::keys(&db)?).collect()
             }
         };
+
         let mut writer = table::Writer::new(&db);
         for key in keys {
             let record = records.get_live(&key.kind, &key.id);
@@ -61,6 +63,7 @@ impl Live {
                 writer.insert(key, record.version, listing)?;
             }
         }
+
         writer.finish()?;
         db.commit()?;
         self.applied = Some(records.applied());
@@ -68,28 +71,29 @@ impl Live {
     }
 }
 
-/// Whether Raft has a newer state of an archived record: the record itself, or its deletion.
+/// Returns whether Raft has a newer state of an archived record: the record itself, or its
+/// deletion.
 pub(super) fn is_hidden(records: &Records, kind: &str, id: &str) -> bool {
     records.get_live(kind, id).is_some() || records.is_deleted(&RecordKey::new(kind, id))
 }
 
-/// The fields that a page of cells has.
+/// The fields to include in a page of cells.
 struct Chosen<'a> {
     names: BTreeSet<&'a str>,
-    /// They end with a dot.
+    /// Prefixes that select a whole group of fields, such as `metrics.`.
     groups: Vec<&'a str>,
 }
 
 impl<'a> Chosen<'a> {
     fn new(fields: &'a [String]) -> Self {
         let names: BTreeSet<&str> = fields.iter().map(String::as_str).collect();
-        // The name of a metric may end with a dot, too.
+        // A metric's name may also end with a dot.
         let is_group = |name: &&str| name.split_once('.').is_some_and(|(_, rest)| rest.is_empty());
         Self { groups: names.iter().copied().filter(is_group).collect(), names }
     }
 }
 
-/// All records at one version.
+/// A consistent view of the live and archived records.
 pub(super) struct Sources<'a> {
     pub(super) records: &'a Records,
     pub(super) live: &'a Live,
@@ -97,7 +101,7 @@ pub(super) struct Sources<'a> {
 }
 
 impl Sources<'_> {
-    /// A `Page` as JSON, or a message for the user.
+    /// Returns a `Page` as JSON. The inner error is a message for the user.
     pub(super) fn page(&self, query: &Checked) -> Result<std::result::Result<Vec<u8>, String>> {
         if let Some(text) = self.unknown_name(query)? {
             return Ok(Err(text));
@@ -105,13 +109,15 @@ impl Sources<'_> {
         if query.wanted == Wanted::Names {
             return Ok(Ok(json!(self.names(query)?).to_string().into_bytes()));
         }
+
         let discarded = self.discarded(query)?;
         let places = self.places(query, &discarded)?;
         let chosen = match &query.wanted {
             Wanted::Cells(fields) => Some(Chosen::new(fields)),
             _ => None,
         };
-        // Documents are copied, not read.
+
+        // Documents are copied without being parsed.
         let (mut json, mut count) = (b"{\"records\":[".to_vec(), 0);
         for place in places.iter().take(query.limit) {
             let is_discarded = self.is_in(query, place, &discarded)?;
@@ -122,6 +128,7 @@ impl Sources<'_> {
             if count > 0 && json.len() + record.len() > PAGE_BYTES_MAX {
                 break;
             }
+
             let (comma, kind) = (if count > 0 { "," } else { "" }, &place.kind);
             json.extend_from_slice(
                 format!(r#"{comma}{{"kind":"{kind}","version":{version},"record":"#).as_bytes(),
@@ -130,19 +137,22 @@ impl Sources<'_> {
             json.extend_from_slice(if is_discarded { br#","is_discarded":true}"# } else { b"}" });
             count += 1;
         }
+
         let cursor = json!((count < places.len()).then(|| query.cursor(&places[count - 1])));
         let end = format!(r#"],"cursor":{cursor},"version":{}}}"#, self.records.applied());
         json.extend_from_slice(end.as_bytes());
         Ok(Ok(json))
     }
 
-    /// The records of a page in their order. One more tells that another page follows.
+    /// Returns the sorted positions of a page's records. An extra one shows that another page
+    /// follows.
     fn places(&self, query: &Checked, discarded: &Discarded) -> Result<Vec<Place>> {
         let (mut places, wanted) = (Vec::new(), query.limit + 1);
         for selection in query.kinds.iter().flat_map(|kind| discarded.widen(query.selection(kind)))
         {
             let kind = selection.kind;
             places.extend(selection.run(&self.live.db, query.after.as_ref(), wanted)?);
+
             let (mut after, enough) = (query.after.clone(), places.len() + wanted);
             while query.lists_ended(kind) && places.len() < enough {
                 let found = self.archived_places(&selection, after.as_ref(), wanted)?;
@@ -154,6 +164,7 @@ impl Sources<'_> {
                 }
             }
         }
+
         places.sort_by(|a, b| a.compare(b, query.descending));
         Ok(places)
     }
@@ -169,6 +180,7 @@ impl Sources<'_> {
         if lenient.is_empty() {
             return selection.run(db, after, limit);
         }
+
         let (tried, mut found) = (rest.run(db, after, 2 * limit)?, Vec::new());
         for place in &tried {
             let record = archived::get(db, &place.kind, &place.id)?;
@@ -181,6 +193,7 @@ impl Sources<'_> {
                 return Ok(found);
             }
         }
+
         if tried.len() == 2 * limit {
             found.extend(selection.run(db, tried.last(), limit - found.len())?);
         }
@@ -200,7 +213,7 @@ impl Sources<'_> {
         Ok(Discarded::new(ids))
     }
 
-    /// Whether it is a run of a discarded experiment.
+    /// Returns whether the record is a run in a discarded experiment.
     fn is_in(&self, query: &Checked, place: &Place, discarded: &Discarded) -> Result<bool> {
         let excludes = |test: &&Test| test.field == "discarded" && test.is_negated;
         if discarded.ids.is_empty()
@@ -209,7 +222,9 @@ impl Sources<'_> {
         {
             return Ok(false);
         }
-        let experiment = self.all_cells(place)?.1.into_iter().find(|it| it.0 == "experiment");
+
+        let (_, cells) = self.all_cells(place)?;
+        let experiment = cells.into_iter().find(|(name, _)| name == "experiment");
         Ok(experiment.is_some_and(|(_, cell)| discarded.ids.contains(&cell.key.written())))
     }
 
@@ -219,19 +234,21 @@ impl Sources<'_> {
         Ok(found.ok_or(rusqlite::Error::QueryReturnedNoRows)?.1)
     }
 
-    /// The version and the cells of a record. Its document has them in one place, which the columns do not.
+    /// Returns a record's version and cells. They are read from the document, because the columns
+    /// scatter them.
     fn all_cells(&self, place: &Place) -> Result<(u64, Vec<(String, Cell)>)> {
         let mut record = self.record(place)?;
         let cells = table::cells_of(&RecordKey::new(&place.kind, &place.id), &mut record);
         Ok((record.version, cells.map(|(_, cells)| cells).unwrap_or_default()))
     }
 
-    /// Some fields of a record, as a document.
+    /// Returns the projected fields of a record, as a document.
     fn cells(&self, place: &Place, chosen: &Chosen<'_>, is_discarded: bool) -> Result<Versioned> {
         let (version, cells) = match chosen.names.is_empty() {
             true => (self.version(place)?, Vec::new()),
             false => self.all_cells(place)?,
         };
+
         let mut found = BTreeMap::new();
         for (name, cell) in cells {
             if chosen.names.contains(name.as_str()) || has_field(&chosen.groups, &name) {
@@ -241,6 +258,7 @@ impl Sources<'_> {
         if is_discarded && chosen.names.contains("discarded") {
             found.insert("discarded".into(), "true".into());
         }
+
         let own = [
             ("kind", json!(place.kind)),
             ("id", json!(place.id)),
@@ -250,7 +268,8 @@ impl Sources<'_> {
         Ok(Versioned { version, json: json!(found).to_string().into_bytes().into() })
     }
 
-    /// The names of the fields of the records on a page, or without a limit of all records of the kinds.
+    /// Returns the field names of the records on a page. Without a limit, this covers all records
+    /// of the query's kinds.
     fn names(&self, query: &Checked) -> Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
         if !query.is_limited {
@@ -260,6 +279,7 @@ impl Sources<'_> {
             }
             return Ok(names);
         }
+
         for place in self.places(query, &self.discarded(query)?)?.iter().take(query.limit) {
             names.extend(self.all_cells(place)?.1.into_iter().map(|(name, _)| name));
         }
@@ -275,7 +295,8 @@ impl Sources<'_> {
         }
     }
 
-    /// A misspelt metric would otherwise look like a list without records.
+    /// Returns an error message if the query uses a metric or hyperparameter that no record has. A
+    /// misspelt name would otherwise just give an empty list.
     fn unknown_name(&self, query: &Checked) -> Result<Option<String>> {
         let all =
             || query.kinds.iter().flat_map(|kind| [(&self.live.db, kind), (self.archived, kind)]);
@@ -284,10 +305,12 @@ impl Sources<'_> {
                 Ok(found || table::field(db, kind, name)?.is_some())
             })
         };
+
         for field in &query.expected {
             if exists(field)? || !exists("kind")? {
                 continue;
             }
+
             let group = field.split_inclusive('.').next().unwrap_or_default();
             let mut found = BTreeSet::new();
             for (db, kind) in all() {
@@ -295,6 +318,7 @@ impl Sources<'_> {
                     table::fields(db, kind, group)?.iter().map(|it| shown(&it[group.len()..])),
                 );
             }
+
             let (name, mut found) =
                 (shown(&field[group.len()..]), Vec::from_iter(found.iter().map(String::as_str)));
             let mut near = nearest(&name, &found).map(|near| format!("{group}{near}"));
@@ -307,6 +331,7 @@ impl Sources<'_> {
                     near = Some(shown(&other));
                 }
             }
+
             let hint = near.map(|near| format!("; did you mean `{near}`?"));
             if found.len() > 20 {
                 found.splice(20.., ["…"]);
@@ -318,12 +343,12 @@ impl Sources<'_> {
         Ok(None)
     }
 
-    /// The number of records by kind and state.
+    /// Returns the number of records by kind and state.
     pub(super) fn counts(&self) -> Result<Vec<(&'static str, String, u64)>> {
         let mut all = Vec::new();
         for kind in KINDS.iter().map(|kind| kind.name()) {
             let own = self.records.entries().filter(|(key, _)| key.kind == kind);
-            let mut counts = table::states(self.archived, kind, own.map(|it| it.0.id.as_str()))?;
+            let mut counts = table::states(self.archived, kind, own.map(|(key, _)| key.id.as_str()))?;
             for (state, count) in table::states(&self.live.db, kind, std::iter::empty())? {
                 *counts.entry(state).or_default() += count;
             }

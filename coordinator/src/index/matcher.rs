@@ -1,4 +1,4 @@
-//! Finds the records of a block that pass a test.
+//! Finds the records in an index block that pass a filter test.
 
 use coordinator_core::filter::{Key, Predicate, contains};
 use rusqlite::{Connection, Result};
@@ -7,22 +7,22 @@ use super::block::{Block, Set};
 use super::column::Column;
 use super::value::{NAN, NUMBER, TEXT, Value, encode};
 
-/// The keys from one on, and before another.
+/// A half-open range of encoded keys.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Span<'a> {
     from: Vec<u8>,
     before: Vec<u8>,
-    /// A cell that has a text must have this one.
+    /// If set, a cell that has a string must have exactly this one.
     text: Option<&'a [u8]>,
 }
 
-/// A test of one field.
+/// A filter test on one field, compiled to key ranges.
 pub(super) struct Matcher<'a> {
     pub(super) field: i64,
     pub(super) is_negated: bool,
-    /// Both their beginnings and their ends ascend.
+    /// The matching ranges. Both their starts and their ends are in ascending order.
     spans: Vec<Span<'a>>,
-    /// What the text must contain.
+    /// The substring that the cell's string must contain.
     part: Option<&'a str>,
 }
 
@@ -31,6 +31,7 @@ impl<'a> Matcher<'a> {
         let behind = |key: &Key| [encode(key), vec![0]].concat();
         let span = |from, before| Span { from, before, text: None };
         let only = |key: &Key| span(encode(key), behind(key));
+
         let mut spans = match predicate {
             Predicate::Present | Predicate::Contains(_) => vec![span(vec![NUMBER], vec![NAN + 1])],
             Predicate::Sortable => vec![span(vec![NUMBER], vec![NAN])],
@@ -53,19 +54,20 @@ impl<'a> Matcher<'a> {
                 vec![span(encode(&Key::Integer(*first)), behind(&Key::Integer(*last)))]
             }
         };
+
         spans.sort();
         let part =
             if let Predicate::Contains(part) = predicate { Some(part.as_str()) } else { None };
         Self { field, is_negated, spans, part }
     }
 
-    /// Two keys between which all are that pass it.
+    /// Returns two keys that enclose all matching keys, or `None` for a negated test.
     pub(super) fn limits(&self) -> Option<(&[u8], &[u8])> {
         let (first, last) = (self.spans.first()?, self.spans.last()?);
         (!self.is_negated).then_some((&first.from, &last.before))
     }
 
-    /// Removes the records that do not pass it.
+    /// Removes the records that fail the test from `set`.
     pub(super) fn narrow(&self, db: &Connection, block: &Block, set: &mut Set) -> Result<()> {
         let mut found = Set::empty(block);
         if let Some(column) = Column::read(db, self.field, block.number)? {
@@ -75,6 +77,7 @@ impl<'a> Matcher<'a> {
                 set.keep(&found, !self.is_negated);
                 return Ok(());
             }
+
             let possible =
                 self.part.map(|part| column.may_contain(bounds.len(), part)).transpose()?;
             for (number, (first, last)) in bounds.into_iter().enumerate() {
@@ -83,21 +86,23 @@ impl<'a> Matcher<'a> {
                 {
                     continue;
                 }
+
                 let chunk = column.chunk(number)?;
                 if self.takes_all(first, last) {
                     found.insert(&chunk.positions);
                     continue;
                 }
-                for (_, part) in chunk.values()?.into_iter().filter(|it| self.takes(it.0)) {
-                    found.insert(&chunk.positions[part]);
+                for (_, range) in chunk.values()?.into_iter().filter(|(value, _)| self.takes(*value)) {
+                    found.insert(&chunk.positions[range]);
                 }
             }
         }
+
         set.keep(&found, self.is_negated);
         Ok(())
     }
 
-    /// Those that have keys from `first` to `last`.
+    /// Returns the ranges that overlap the keys from `first` to `last`.
     fn spans(&self, first: &[u8], last: &[u8]) -> impl Iterator<Item = &Span<'a>> {
         let from = self.spans.partition_point(|span| *span.before <= *first);
         self.spans[from..].iter().take_while(move |span| *span.from <= *last)

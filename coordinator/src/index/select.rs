@@ -1,8 +1,9 @@
-//! Finds the records of one kind in one database that belong on a page.
+//! Selects one page of records of one kind from one database.
 //!
-//! The blocks are searched in the order of the first place that each could have on the page. The filter gives a set of
-//! positions, and the column of the order is read from the cursor on, until nothing more can get on the page. So the
-//! newest records cost one block, and any other order about one chunk of each.
+//! Blocks are searched in order of the earliest position that each could have on the page. The
+//! filter gives a set of positions, and the sort column is read from the cursor on, until nothing
+//! more can enter the page. Listing the newest records therefore costs one block, and any other
+//! order about one chunk per block.
 
 use std::cmp::Ordering;
 
@@ -15,13 +16,13 @@ use super::matcher::Matcher;
 use super::table;
 use super::value::{NAN, damaged, decode, encode};
 
-/// So many documents can be read in the time that one wide column of a block takes.
+/// How many documents can be read in the time that it takes to scan one wide column of a block.
 const DOCUMENTS_PER_COLUMN: usize = 8;
 
-/// The position of a record in a list. It is the same on every coordinator.
+/// A record's position in a sorted list, which is the same on every coordinator.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// Absent: the list is sorted by `created`, or the record has no such field, or NaN.
+    /// The sort value. `None` if the list is sorted by `created`, or the field is missing or NaN.
     pub(super) value: Option<Key>,
     pub(super) created: i64,
     pub(super) id: String,
@@ -35,28 +36,29 @@ impl Place {
             (None, None) => Ordering::Equal,
             (a, b) => return a.is_none().cmp(&b.is_none()),
         };
+
         let rest = || (self.created, &self.id, &self.kind);
         let order = by_value.then_with(|| rest().cmp(&(other.created, &other.id, &other.kind)));
         if descending { order.reverse() } else { order }
     }
 }
 
-/// The list of one kind.
+/// A filter and sort order over the records of one kind.
 pub(super) struct Selection<'a> {
     pub(super) kind: &'a str,
     pub(super) tests: Vec<&'a Test>,
-    /// Absent: by `created`.
+    /// The field to sort by. `None` sorts by `created`.
     pub(super) order: Option<&'a str>,
     pub(super) descending: bool,
 }
 
 impl<'a> Selection<'a> {
-    /// The records that pass one test, the oldest first.
+    /// Selects the records that pass one test, oldest first.
     pub(super) fn of(kind: &'a str, test: &'a Test) -> Self {
         Self { kind, tests: vec![test], order: None, descending: false }
     }
 
-    /// The first `limit` records behind `after`.
+    /// Returns the first `limit` records that follow `after`.
     pub(super) fn run(
         &self,
         db: &Connection,
@@ -67,8 +69,9 @@ impl<'a> Selection<'a> {
         if blocks.is_empty() || limit == 0 {
             return Ok(Vec::new());
         }
+
         let mut matchers = Vec::new();
-        // The slow tests come last, when no record of a block may be left.
+        // Run the slow tests last, when a block may have no records left.
         let mut tests = self.tests.clone();
         tests.sort_by_key(|test| matches!(test.predicate, Predicate::Contains(_)));
         for Test { field, predicate, is_negated } in tests {
@@ -78,9 +81,11 @@ impl<'a> Selection<'a> {
                 None => return Ok(Vec::new()),
             }
         }
+
         let order = self.order.map(|name| table::field(db, self.kind, name)).transpose()?.flatten();
         let key = after.and_then(|after| after.value.as_ref()).map(encode).unwrap_or_default();
         let mut search = Search { db, of: self, matchers, after, key, limit, best: Vec::new() };
+
         let mut found = Vec::new();
         if after.is_none_or(|after| after.value.is_some()) {
             if let Some(field) = order {
@@ -89,8 +94,9 @@ impl<'a> Selection<'a> {
             }
             search.after = None;
         }
+
         if found.len() < limit {
-            // Then those without a value.
+            // Fill the rest of the page with records that have no sort value.
             (search.limit, search.key) = (limit - found.len(), Vec::new());
             let has_none = order.map(|field| Matcher::new(field, &Predicate::Sortable, true));
             search.matchers.splice(0..0, has_none);
@@ -100,8 +106,9 @@ impl<'a> Selection<'a> {
         Ok(found)
     }
 
-    /// The tests that would read a wide column of many blocks only to let most records pass, and the selection without
-    /// them. It is faster to try these on the documents of a page.
+    /// Splits off the tests that would scan a wide column in many blocks only to let most records
+    /// pass. Returns those tests, which are faster to apply to a page's documents, and the
+    /// selection without them.
     pub(super) fn split_lenient(
         &self,
         db: &Connection,
@@ -111,8 +118,10 @@ impl<'a> Selection<'a> {
         let blocks = if self.order.is_some() { Block::all(db, self.kind)? } else { Vec::new() };
         let is_long = blocks.len() * DOCUMENTS_PER_COLUMN >= limit;
         let sample = blocks.iter().max_by_key(|block| block.size).filter(|_| is_long);
+
         for test in self.tests.iter().copied() {
-            // Times exclude whole blocks, and the order's own field tells where to begin.
+            // Time tests exclude whole blocks, and a test on the sort field determines where to
+            // start.
             let is_wide =
                 matches!(test.predicate, Predicate::Compares(..) | Predicate::Contains(_))
                     && ![Some("created"), Some("ended"), self.order]
@@ -137,7 +146,7 @@ impl<'a> Selection<'a> {
         if self.descending { b.cmp(&a) } else { a.cmp(&b) }
     }
 
-    /// The first and the last of two, in the order of the list.
+    /// Orders a (least, greatest) pair as (first, last) in the list's direction.
     fn ends<T>(&self, (least, greatest): (T, T)) -> (T, T) {
         if self.descending { (greatest, least) } else { (least, greatest) }
     }
@@ -150,16 +159,17 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Among the records of a list that have a value to sort by, or among those that have none. The key of these is empty.
+/// A search for one page, either among the records that have a sort value or among those that have
+/// none. The latter use an empty key.
 struct Search<'a> {
     db: &'a Connection,
     of: &'a Selection<'a>,
     matchers: Vec<Matcher<'a>>,
     after: Option<&'a Place>,
-    /// That of `after`.
+    /// The encoded sort key of `after`.
     key: Vec<u8>,
     limit: usize,
-    /// The page so far, with the keys.
+    /// The page so far, with each record's sort key.
     best: Vec<(Vec<u8>, Member)>,
 }
 
@@ -208,6 +218,7 @@ impl Search<'_> {
                 columns.push(((first, of.ends(block.times).0), block, column));
             }
         }
+
         columns.sort_by(|a, b| of.compare(&a.0, &b.0));
         for ((first, _), block, column) in columns {
             if self.is_late(block, &first) {
@@ -218,7 +229,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Offers the records of a block in the order of a column, from a key on.
+    /// Offers a block's records to the page in column order, starting at the key `start`.
     fn walk(&mut self, block: &Block, column: &Column<'_>, start: &[u8]) -> Result<()> {
         let (of, passing) = (self.of, self.passing(block)?);
         let mut left = passing.len();
@@ -230,6 +241,7 @@ impl Search<'_> {
             if of.compare(last, start).is_lt() {
                 continue;
             }
+
             let chunk = column.chunk(number)?;
             if !chunk.positions.iter().any(|at| passing.has(*at)) {
                 continue;
@@ -242,6 +254,7 @@ impl Search<'_> {
                 if self.is_late(block, key) {
                     return Ok(());
                 }
+
                 let all = same.iter().flat_map(|(_, part)| &chunk.positions[part.clone()]);
                 let mut positions: Vec<u16> = all.copied().filter(|at| passing.has(*at)).collect();
                 positions.sort();
@@ -262,21 +275,23 @@ impl Search<'_> {
         Ok(set)
     }
 
-    /// Whether all records of a block with this key come before the cursor.
+    /// Returns whether all of a block's records with this key come before the cursor.
     fn is_early(&self, block: &Block, key: &[u8]) -> bool {
         let last = (key, self.of.ends(block.times).1);
         self.after
             .is_some_and(|after| self.of.compare(last, (&self.key[..], after.created)).is_lt())
     }
 
-    /// Whether the page is full of records that come before all of a block with this key or a later one.
+    /// Returns whether the page is full, and ends before any of the block's records with this key
+    /// or a later one.
     fn is_late(&self, block: &Block, key: &[u8]) -> bool {
         let first = (key, self.of.ends(block.times).0);
         let last = self.best.get(self.limit - 1);
         last.is_some_and(|(key, last)| self.of.compare(first, (&key[..], last.created)).is_gt())
     }
 
-    /// Puts records of one key on the page, as far as they belong there. Their positions ascend.
+    /// Adds records that share one key to the page, as far as they fit. `positions` must be
+    /// ascending.
     fn offer(&mut self, block: &Block, key: &[u8], positions: Vec<u16>) -> Result<()> {
         let (of, positions, mut from) = (self.of, self.of.turn(positions), 0);
         if let Some(after) = self.after.filter(|_| key == self.key)
@@ -292,6 +307,7 @@ impl Search<'_> {
                 }
             }
         }
+
         for position in &positions[from..] {
             let found = (key.to_vec(), block.member(self.db, *position)?);
             let at = self.best.partition_point(|other| of.compare(other, &found).is_lt());

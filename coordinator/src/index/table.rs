@@ -1,4 +1,5 @@
-//! One SQLite database of records and their cells. The live records and the archived ones each have one.
+//! The SQLite tables for records and their *cells* (searchable field values). The live and the
+//! archived records each have one such database.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -11,8 +12,8 @@ use super::block::{self, Block, Member, RECORDS_MAX};
 use super::column::{Column, Placed};
 use super::value::{Put, Reader, damaged, decode};
 
-/// A field belongs to one kind, so a list never looks at the records of other kinds. A place is the number of a block
-/// plus a position in it.
+/// A field belongs to one kind, so a list never touches records of other kinds. A `place` is a
+/// block number plus a position in that block.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS records (row INTEGER PRIMARY KEY, kind TEXT, id TEXT, version INTEGER, UNIQUE (kind, id));
     CREATE TABLE IF NOT EXISTS fields (field INTEGER PRIMARY KEY, kind TEXT, name TEXT, UNIQUE (kind, name));
@@ -27,7 +28,7 @@ const SCHEMA: &str = "
     );
     CREATE INDEX IF NOT EXISTS columns_of_block ON columns (block, field);
     CREATE TABLE IF NOT EXISTS chunks (chunk INTEGER PRIMARY KEY, bytes BLOB);";
-/// More than there are.
+/// The prepared statement cache size, which exceeds the number of distinct statements.
 pub(super) const STATEMENTS_MAX: usize = 64;
 
 /// Creates the tables that are missing.
@@ -35,37 +36,38 @@ pub(super) fn create(db: &Connection) -> Result<()> {
     db.execute_batch(SCHEMA)
 }
 
-/// The row and the version of a record.
+/// Returns a record's row and version.
 pub(super) fn find(db: &Connection, kind: &str, id: &str) -> Result<Option<(i64, u64)>> {
     db.prepare_cached("SELECT row, version FROM records WHERE kind = ? AND id = ?")?
         .query_row([kind, id], |found| Ok((found.get(0)?, found.get::<_, i64>(1)?.cast_unsigned())))
         .optional()
 }
 
-/// `None`: the record has no cells, or was inserted in this transaction.
+/// Returns a record's place, or `None` if it has no cells or was inserted in this transaction.
 fn place(db: &Connection, row: i64) -> Result<Option<i64>> {
     let mut statement = db.prepare_cached("SELECT place FROM places WHERE row = ?")?;
     statement.query_row([row], |found| found.get(0)).optional()
 }
 
-/// The number of a field, if a record of this kind has ever had it.
+/// Returns a field's id, if any record of this kind has ever had the field.
 pub(super) fn field(db: &Connection, kind: &str, name: &str) -> Result<Option<i64>> {
     db.prepare_cached("SELECT field FROM fields WHERE kind = ? AND name = ?")?
         .query_row([kind, name], |found| found.get(0))
         .optional()
 }
 
-/// Some fields of a kind whose names begin with `prefix`.
+/// Returns up to 1,000 of a kind's field names that begin with `prefix`.
 pub(super) fn fields(db: &Connection, kind: &str, prefix: &str) -> Result<Vec<String>> {
     db.prepare_cached("SELECT name FROM fields WHERE kind = ? AND instr(name, ?) = 1 LIMIT 1000")?
         .query_map([kind, prefix], |found| found.get(0))?
         .collect()
 }
 
-/// The names of all fields that a record of a kind has now.
+/// Returns the names of all fields that a current record of this kind has.
 pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
     let blocks: HashMap<_, _> =
         Block::all(db, kind)?.into_iter().map(|it| (it.number, it)).collect();
+
     let is_used = |field: i64| -> Result<bool> {
         let mut statement = db.prepare_cached("SELECT block FROM columns WHERE field = ?")?;
         for number in statement.query_map([field], |found| found.get::<_, i64>(0))? {
@@ -81,6 +83,7 @@ pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
         }
         Ok(false)
     };
+
     let mut statement =
         db.prepare_cached("SELECT field, name FROM fields WHERE kind = ? AND name != 'created'")?;
     let (mut rows, mut names) = (statement.query([kind])?, Vec::new());
@@ -92,7 +95,7 @@ pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// How many records of a kind have each state, apart from those with the ids `hidden`.
+/// Counts a kind's records by state, leaving out `excluded_ids`.
 pub(super) fn states<'a>(
     db: &Connection,
     kind: &str,
@@ -100,10 +103,12 @@ pub(super) fn states<'a>(
 ) -> Result<BTreeMap<String, u64>> {
     let (mut counts, mut blocks) = (BTreeMap::new(), Block::all(db, kind)?);
     let Some(state) = field(db, kind, "state")? else { return Ok(counts) };
+
     for id in hidden {
         let place = find(db, kind, id)?.map(|(row, _)| place(db, row)).transpose()?.flatten();
         place.map(|place| Block::delete(&mut blocks, place)).transpose()?;
     }
+
     for block in blocks {
         let (column, present) = (Column::read(db, state, block.number)?, block.present());
         for chunk in column.ok_or_else(damaged)?.chunks()? {
@@ -121,34 +126,35 @@ pub(super) fn states<'a>(
     Ok(counts)
 }
 
-/// The keys of all records.
+/// Returns the keys of all records.
 pub(super) fn keys(db: &Connection) -> Result<Vec<RecordKey>> {
     db.prepare_cached("SELECT kind, id FROM records")?
         .query_map([], |found| Ok(RecordKey { kind: found.get(0)?, id: found.get(1)? }))?
         .collect()
 }
 
-/// When a record was created, and its cells; of two for one field, the first counts. One in an earlier format is upgraded
-/// first. Only the kinds in `KINDS` have cells.
+/// Returns a record's creation time and cells. If a field has two cells, the first counts. A record
+/// in an earlier format is upgraded in place first. Only the kinds in `KINDS` have cells.
 pub(super) fn cells_of(
     key: &RecordKey,
     record: &mut Versioned,
 ) -> Option<(i64, Vec<(String, Cell)>)> {
     let kind = kinds::named(&key.kind)?;
     let mut listed = kind.listed(&record.json);
-    // One that cannot be upgraded is kept as it is, and whoever reads it gets the error.
+    // A record that cannot be upgraded is kept as it is, and its readers get the error.
     if !listed.as_ref().is_ok_and(|(envelope, _)| envelope.format == kind.format())
         && let Ok(Some(json)) = kind.upgrade(&record.json)
     {
         (listed, record.json) = (kind.listed(&json), json.into());
     }
+
     let (envelope, row) = listed
         .inspect_err(|error| warn!(%key, %error, "a record cannot be read, so no list has it"))
         .ok()?;
     Some((row.created_ms.cast_signed(), cells(&key.kind, &key.id, &envelope, row)))
 }
 
-/// The same in one buffer, with the names of their fields.
+/// A record's creation time, and its cells and field names encoded in one buffer.
 pub(super) struct Listing {
     created: i64,
     cells: Vec<u8>,
@@ -166,15 +172,15 @@ impl Listing {
     }
 }
 
-/// What a transaction has done to the records of one kind.
+/// One transaction's changes to the records of one kind.
 #[derive(Default)]
 struct Changes {
-    /// By their rows, with their ids.
+    /// The inserted records by row, each with its id.
     new: BTreeMap<i64, (String, Listing)>,
     deleted: Vec<i64>,
 }
 
-/// Changes records within one transaction. [`Writer::finish`] must come before the commit.
+/// Changes records within one transaction. Call [`TableWriter::finish`] before committing.
 pub(super) struct Writer<'a> {
     db: &'a Connection,
     kinds: BTreeMap<String, Changes>,
@@ -193,7 +199,7 @@ impl<'a> Writer<'a> {
         self.db.prepare_cached("DELETE FROM records WHERE row = ?")?.execute([row]).map(drop)
     }
 
-    /// Adds a record that is not there, and returns its row.
+    /// Inserts a record that does not exist yet, and returns its row.
     pub(super) fn insert(
         &mut self,
         RecordKey { kind, id }: RecordKey,
@@ -217,10 +223,12 @@ impl<'a> Writer<'a> {
             let changed = deleted.into_iter().map(|place| Block::delete(&mut blocks, place));
             let changed: BTreeSet<usize> = changed.collect::<Result<_>>()?;
             changed.into_iter().try_for_each(|at| blocks[at].save_deleted(db))?;
+
             let member =
                 |(row, (id, Listing { created, cells }))| (Member { created, id, row }, cells);
             let mut new: Vec<_> = new.into_iter().map(member).collect();
             new.sort_unstable();
+
             let mut new = new.into_iter();
             loop {
                 let (members, cells): (Vec<_>, Vec<_>) = new.by_ref().take(RECORDS_MAX).unzip();
@@ -235,7 +243,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The cells of [`Listing`]s by the numbers of their fields.
+/// Groups the cells in [`EncodedCells`] buffers by field id.
 fn by_field<'a>(
     db: &Connection,
     kind: &str,
@@ -245,12 +253,13 @@ fn by_field<'a>(
     for (cells, position) in listings.iter().zip(0..) {
         Reader(cells).all(|reader| {
             let (column, value) = (columns.entry(reader.bytes()?).or_default(), reader.value()?);
-            if column.last().is_none_or(|last| last.1 != position) {
+            if column.last().is_none_or(|(_, last_position)| *last_position != position) {
                 column.push((value, position));
             }
             Some(())
         })?;
     }
+
     let number = |name: &str| match field(db, kind, name)? {
         Some(number) => Ok(number),
         None => db.prepare_cached("INSERT INTO fields VALUES (NULL, ?, ?)")?.insert([kind, name]),

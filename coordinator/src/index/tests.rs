@@ -1,4 +1,5 @@
-//! Compares lists with a plain filter and sort, and tries what can go wrong with the file.
+//! Compares index queries with a naive filter and sort, and tests recovery from a damaged index
+//! file.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -25,7 +26,8 @@ impl Dice {
     }
 }
 
-/// The fields that are tried, with their values. An empty one means that the record lacks the field.
+/// The fields under test, with their possible values. An empty value means that the record lacks
+/// the field.
 const FIELDS: &[(&str, &[&str])] = &[
     ("state", &["running", "failed", "succeeded", "succeeded"]),
     ("name", &["a", "a-2", "a-10", "b-9"]),
@@ -36,7 +38,7 @@ const FIELDS: &[(&str, &[&str])] = &[
     ("hyperparameters.lr", &["", "1e-3", "0.001", "0.01", "2", "10", "auto", "nan"]),
 ];
 
-/// A record by its fields.
+/// The reference model of a record: its field values by name.
 type Plain = BTreeMap<&'static str, String>;
 
 fn generate(dice: &mut Dice, key: &RecordKey) -> Plain {
@@ -57,6 +59,7 @@ fn document(plain: &Plain) -> Vec<u8> {
     let loss =
         plain.get("metrics.loss").map(|it| ("loss".to_owned(), it.parse().expect("a number")));
     let (metrics, not_finite) = api::metrics::split(loss.into_iter().collect());
+
     let spec = match plain["kind"].as_str() {
         "command" => {
             json!({ "name": "a", "argv": ["x"], "ranks": 1, "hyperparameters": one("hyperparameters.lr", "lr") })
@@ -71,7 +74,7 @@ fn document(plain: &Plain) -> Vec<u8> {
     record.to_string().into_bytes()
 }
 
-/// `None` for a number and a text, and for NaN.
+/// Returns `None` when comparing a number with a string, and for NaN.
 fn compare(field: &str, a: &str, b: &str) -> Option<Ordering> {
     match (a.parse::<f64>(), b.parse::<f64>()) {
         _ if field == "name" => {
@@ -99,6 +102,7 @@ fn holds(plain: &Plain, Condition { field, operator, value, kind }: &Condition) 
     };
     let order = || compare(field, own?, value.as_str()?);
     let is_in = || value.as_array().expect("a list").iter().any(equals);
+
     kind.as_ref().is_some_and(|kind| *kind != plain["kind"])
         || match operator {
             Operator::Equal => equals(value),
@@ -121,6 +125,7 @@ fn condition(dice: &mut Dice) -> Condition {
     let text = |dice: &mut Dice| {
         std::iter::repeat_with(|| dice.pick(all)).find(|it| !it.is_empty()).expect("a value")
     };
+
     let operators =
         [Equal, Equal, NotEqual, In, NotIn, Less, LessOrEqual, Greater, GreaterOrEqual, Contains];
     let (operator, value) = match (dice.pick(&operators), text(dice)) {
@@ -139,6 +144,7 @@ fn expected(all: &BTreeMap<RecordKey, Plain>, query: &Query) -> Vec<RecordKey> {
         query.kinds.contains(&it["kind"]) && query.filter.iter().all(|one| holds(it, one))
     };
     let mut found: Vec<&Plain> = all.values().filter(is_listed).collect();
+
     let field = query.order.as_deref().unwrap_or("created");
     found.sort_by(|a, b| {
         let [first, second] = [a, b].map(|it| it.get(field).filter(|text| !is_nan(text)));
@@ -155,10 +161,11 @@ fn expected(all: &BTreeMap<RecordKey, Plain>, query: &Query) -> Vec<RecordKey> {
             order
         })
     });
+
     found.into_iter().map(|it| RecordKey::new(&it["kind"], &it["id"])).collect()
 }
 
-/// One coordinator.
+/// One coordinator's records and index.
 struct Node {
     records: Records,
     live: Live,
@@ -173,7 +180,7 @@ impl Node {
         Self { records: Records::default(), live: Live::new().expect("opens"), archived, folder }
     }
 
-    /// Writes or deletes a record, in Raft or as if it had been archived since.
+    /// Writes or deletes a record, either in Raft or as if it had since been archived.
     fn write(&mut self, key: &RecordKey, json: Option<Vec<u8>>, is_archived: bool) {
         let (version, position) = (self.records.applied() + 1, self.archived.position());
         let write = match is_archived {
@@ -182,7 +189,7 @@ impl Node {
                 self.archived.load(position, position + 1, [(key.clone(), record)]).expect("loads");
                 Write::Evict { key: key.clone() }
             }
-            // Without content it is a tombstone.
+            // Empty content makes a tombstone.
             false => Write::Put { key: key.clone(), json: json.unwrap_or_default() },
         };
         self.records.apply(version, &Transaction { writes: vec![write], ..Transaction::default() });
@@ -193,6 +200,7 @@ impl Node {
         if self.live.applied != Some(self.records.applied()) {
             self.live.follow(&self.records, None).expect("follows");
         }
+
         let (records, live) = (&self.records, &self.live);
         let json =
             self.archived.read(0, |archived| Sources { records, live, archived }.page(&query));
@@ -215,6 +223,7 @@ fn check_counts(node: &mut Node, all: &BTreeMap<RecordKey, Plain>) {
     for (key, plain) in all {
         *expected.entry((key.kind.as_str(), plain["state"].clone())).or_default() += 1;
     }
+
     node.live.follow(&node.records, None).expect("follows");
     let (records, live) = (&node.records, &node.live);
     let counts = node.archived.read(0, |archived| Sources { records, live, archived }.counts());
@@ -232,7 +241,7 @@ fn check_pages(queries: u32) {
                 format!("r{}", dice.below(70)),
             );
             let plain = (dice.below(6) > 0).then(|| generate(&mut dice, &key));
-            // The same record is live on one and archived on the other.
+            // The same record may be live on one node and archived on the other.
             let has_ended = plain.as_ref().is_none_or(|it| it.contains_key("ended"));
             for node in &mut nodes {
                 node.write(&key, plain.as_ref().map(document), has_ended && dice.below(3) > 0);
@@ -240,6 +249,7 @@ fn check_pages(queries: u32) {
             all.remove(&key);
             all.extend(plain.map(|plain| (key, plain)));
         }
+
         nodes.iter_mut().for_each(|node| check_counts(node, &all));
         for _ in 0..queries {
             let mut query = Query {
@@ -253,6 +263,7 @@ fn check_pages(queries: u32) {
                 descending: dice.below(2) == 0,
                 ..Query::default()
             };
+
             let mut found = Vec::new();
             loop {
                 query.limit = Some(dice.pick(&[1, 2, 5, 30]));
@@ -272,6 +283,7 @@ fn check_pages(queries: u32) {
                     break;
                 }
             }
+
             assert_eq!(found, expected(&all, &query), "{query:?}");
             for (key, plain) in all.iter().filter(|(key, _)| query.kinds.contains(&key.kind)) {
                 let cells = filter::of_record(key, &document(plain)).expect("a record");
@@ -293,6 +305,7 @@ fn filled() -> (Node, Query) {
         let key = RecordKey::new("command", format!("r{number}"));
         node.write(&key, Some(document(&generate(&mut dice, &key))), true);
     }
+
     (
         node,
         Query {
@@ -307,12 +320,13 @@ fn filled() -> (Node, Query) {
 #[test]
 fn a_large_batch_reads_back_and_its_deletion_leaves_nothing() {
     let (mut node, mut dice) = (Node::new(), Dice(4));
-    // Some come twice, and the later one counts.
+    // Some keys occur twice, and the later entry wins.
     let keys = (0..90).map(|number| RecordKey::new("command", format!("r{}", number % 80)));
     let batch = Vec::from_iter(keys.map(|key| (generate(&mut dice, &key), key)));
     let record = |plain| Versioned { version: 1, json: document(plain).into() };
     let entries = batch.iter().map(|(plain, key)| (key.clone(), Some(record(plain))));
     node.archived.load(0, 1, entries).expect("loads");
+
     let mut all =
         BTreeMap::from_iter(batch.iter().map(|(plain, key)| (key.clone(), plain.clone())));
     for (key, plain) in &all {
@@ -349,6 +363,7 @@ fn a_damaged_column_or_document_is_an_error_and_empties_the_index() {
         let (node, query) = filled();
         let file = rusqlite::Connection::open(node.folder.path().join("index.sqlite"));
         file.expect("opens").execute(damage, []).expect(damage);
+
         let query =
             Checked::new(&Query { order: Some("name".into()), ..query }, "c").expect("right");
         let (records, live) = (&node.records, &node.live);
@@ -366,6 +381,7 @@ fn durations_have_units_and_long_integers_are_exact() {
     let own = [("created", "1000000000000"), ("ended", "1000000090000"), (lr, seed)];
     plain.extend(own.map(|(field, value)| (field, value.to_owned())));
     node.write(&key, Some(document(&plain)), true);
+
     for (field, operator, value, count) in [
         ("duration", Operator::Greater, "30s", 1),
         ("duration", Operator::Greater, "91", 0),
@@ -388,6 +404,7 @@ fn mistakes_get_one_line() {
         filter: vec![Condition::new(field, operator, value)],
         ..query.clone()
     };
+
     for (wrong, message) in [
         (filter("stat", Operator::Equal, "failed"), "unknown field `stat`; did you mean `state`?"),
         (filter("metric.loss", Operator::Less, "1"), "did you mean `metrics.loss`?"),
@@ -428,8 +445,10 @@ fn mistakes_get_one_line() {
         let error = node.page(&wrong).expect_err(message);
         assert!(error.contains(message) && !error.contains('\n'), "{error}");
     }
+
     let foreign = Checked::new(&Query { cursor, ..query.clone() }, "another cluster");
     assert!(foreign.expect_err("a foreign cursor").starts_with("the cursor is stale"));
+
     for (operator, time, count) in [
         (Operator::Less, "2001-09-09", 0),
         (Operator::LessOrEqual, "2001-09-09", 3),
@@ -443,6 +462,7 @@ fn mistakes_get_one_line() {
         let page = node.page(&filter("created", operator, time)).expect(time);
         assert_eq!(page.records.len(), count, "{operator:?} {time}");
     }
+
     let ended = node.page(&filter("ended", Operator::Equal, "2001-09-09")).expect("a page");
     assert_eq!(ended.records.len(), 3);
 }
@@ -456,6 +476,7 @@ fn a_page_ends_before_it_gets_too_large() {
         json.splice(1..1, vec![b' '; 3 << 20]);
         node.write(&key, Some(json), false);
     }
+
     let mut query = Query { kinds: vec!["command".into()], ..Query::default() };
     let first = node.page(&query).expect("a page");
     query.cursor = first.cursor;
@@ -468,23 +489,26 @@ fn the_file_is_kept_unless_it_is_damaged_or_foreign() {
     let (Node { archived, folder, .. }, _) = filled();
     assert!(archived.load(3, 30, []).is_err(), "it has accepted a gap");
     drop(archived);
+
     let (path, position) = (folder.path().join("index.sqlite"), |id| {
         Archived::open(folder.path(), id).expect("opens").position()
     });
     assert_eq!(position("c"), 20);
     let whole = std::fs::read(&path).expect("the file");
     assert_eq!(position("another cluster"), 0);
+
     std::fs::write(&path, b"this is not a database, but it is long enough to have a header")
         .expect("written");
     assert_eq!(position("c"), 0);
 
-    // Of an earlier release, which had or had not finished creating it.
+    // A file from an earlier release, which may or may not have finished creating it.
     for layout in ["INSERT INTO progress VALUES ('5 c', 7)", ""] {
         let folder = tempfile::tempdir().expect("a folder");
         let tables =
             "CREATE TABLE documents (row, json); CREATE TABLE progress (layout, position);";
         let file = rusqlite::Connection::open(folder.path().join("index.sqlite"));
         file.expect("opens").execute_batch(&format!("{tables} {layout}")).expect("written");
+
         let record = Versioned { version: 1, json: b"{}".as_slice().into() };
         let archived = Archived::open(folder.path(), "c").expect("opens");
         archived

@@ -1,10 +1,11 @@
-//! Deletes objects that are no longer needed from the store: checkpoints that the job's policy does not keep,
-//! checkpoints and models that killed ranks have left, old flight logs, and old source folders of commands.
+//! Garbage collection for the object store. Deletes checkpoints that the job's policy does not
+//! keep, checkpoints and models left behind by killed ranks, old flight logs, and old command
+//! source folders.
 //!
-//! Collections run beside the leader, one per job at a time, and go on after its term: [`Retention`] decides by the
-//! newest records what may be deleted, and such a decision stays right. Shards that a remaining checkpoint
-//! refers to are not deleted. If a collection fails, the job's next one makes up for it, because it looks at the
-//! whole folder again.
+//! Collections run in the background, one per job at a time, and may outlive the leader's term:
+//! [`Retention`] decides from the latest records what can be deleted, and that decision stays
+//! valid. Shards that a kept checkpoint refers to are not deleted. If a collection fails, the job's
+//! next one catches up, because it scans the whole folder again.
 
 mod contested;
 mod deletions;
@@ -36,27 +37,25 @@ use crate::flight::drop_old_flights;
 use crate::leader::attempts::{AttemptError, in_time, retry};
 use crate::leader::shared_store::ownership::{is_contested, is_foreign, is_shared};
 
-/// Jobs whose garbage is collected at once: deletions must not slow down those who write to the store.
+/// Limits concurrent collections, so that deletions do not slow down writes to the store.
 const COLLECTIONS_AT_ONCE: usize = 4;
-/// A listing that takes longer counts as failed.
 const LIST_WAIT: Duration = Duration::from_secs(30);
-/// The same for the deletion of one checkpoint.
+/// Time limit for deleting one checkpoint.
 const DELETE_WAIT: Duration = Duration::from_secs(120);
-/// The same for a folder of a workload. The next attempt continues with what is left.
+/// Time limit for deleting a workload folder. The next attempt deletes the remainder.
 const FOLDER_WAIT: Duration = Duration::from_secs(600);
-/// A new leader repeats the last collections of this many jobs, those that ended last: the former leader may not
-/// have done them. The garbage of jobs that go on is collected after one of their next checkpoints.
+/// A new leader collects the garbage of this many recently ended jobs, in case the previous leader
+/// did not. Running jobs are collected after one of their next checkpoints.
 const REPEATED_MAX: usize = 16;
-/// How often old source folders are looked for.
 const SOURCES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Jobs whose references are kept in memory; for further ones, manifests are read again.
+/// The number of jobs whose shard references are cached. Beyond that, manifests are read again.
 const REFERENCES_MAX: usize = 256;
 
-/// Gives the newest records.
+/// Returns the latest records.
 type ReadRecords = Box<dyn Fn() -> Arc<Records> + Send + Sync>;
 
-/// What is asked for a job.
+/// The merged collection requests for one job.
 #[derive(Debug)]
 struct Asked {
     /// Another collection is needed.
@@ -65,28 +64,29 @@ struct Asked {
     ended: Option<Generation>,
 }
 
-/// Collects garbage on behalf of whoever leads. Clones share their work.
+/// Collects garbage on behalf of the leader. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct GarbageCollector(Arc<Shared>);
 
 struct Shared {
     store: Store,
     records: ReadRecords,
-    /// What the remaining checkpoints refer to, so that no manifest is read twice.
+    /// The shards that kept checkpoints refer to, cached so that no manifest is read twice.
     references: Mutex<BTreeMap<Name, References>>,
     own_checkpoints: Mutex<OwnCheckpoints>,
-    /// Jobs with a collection that runs or waits. Each has one task.
+    /// The jobs with a running or pending collection. Each job has one task.
     jobs: Mutex<BTreeMap<Name, Asked>>,
     slots: Semaphore,
-    /// For deleted workloads. A large one must not delay the deletion of old checkpoints.
+    /// Separate slots for deleted workloads, so that a large one does not delay checkpoint
+    /// collection.
     deletion_slots: Semaphore,
     deletions: Deletions,
-    /// Whether old source folders are looked for.
+    /// Whether the task that deletes old source folders has been started.
     collects_sources: AtomicBool,
     tasks: TaskTracker,
-    /// No more pauses.
+    /// Cancelled when shutdown begins, which ends all sleeps and retry delays.
     closing: CancellationToken,
-    /// No more waiting.
+    /// Cancelled when shutdown times out, which aborts the running collections.
     over: CancellationToken,
 }
 
@@ -111,8 +111,8 @@ impl GarbageCollector {
         }))
     }
 
-    /// Begins a collection, or repeats the one that is under way once it has ended. Call it inside a
-    /// tokio runtime, after the commit that calls for it.
+    /// Starts a collection, or schedules another after the one in progress. Call this inside a
+    /// tokio runtime, after the commit that created the garbage.
     pub(crate) fn ask(&self, job: Name, ended: Option<Generation>) {
         {
             let mut jobs = lock(&self.0.jobs);
@@ -123,6 +123,7 @@ impl GarbageCollector {
             }
             jobs.insert(job.clone(), Asked { is_waiting: true, ended });
         }
+
         let shared = Arc::clone(&self.0);
         self.0.tasks.spawn(async move {
             tokio::select! {
@@ -132,13 +133,15 @@ impl GarbageCollector {
         });
     }
 
-    /// A new leader begins: repeats collections that the former one may not have done.
+    /// Repeats the collections that the previous leader may have missed. Called at the start of a
+    /// term.
     pub(crate) fn take_over(&self) {
         if !self.0.collects_sources.swap(true, Ordering::Relaxed) {
             self.0.tasks.spawn(Arc::clone(&self.0).collect_sources());
         }
+
         let gc = self.clone();
-        // Not on a thread that answers: there may be thousands of jobs to read.
+        // There may be thousands of jobs to read, so stay off the threads that serve requests.
         self.0.tasks.spawn_blocking(move || {
             let records = (gc.0.records)();
             let ended = |(key, _): (&RecordKey, _)| {
@@ -146,6 +149,7 @@ impl GarbageCollector {
                 let has_some = key.kind == KIND_JOB || job.status.checkpoint.is_some();
                 has_some.then_some((job.status.ended_ms?, job.id))
             };
+
             let all = records.live(KIND_JOB, "").chain(records.live(KIND_COMMAND, ""));
             let mut jobs: Vec<(u64, Name)> = all.filter_map(ended).collect();
             jobs.sort();
@@ -155,7 +159,7 @@ impl GarbageCollector {
         });
     }
 
-    /// Waits until all collections have ended, but not longer than `wait`.
+    /// Waits up to `timeout` for all collections to finish.
     pub(crate) async fn finish(&self, wait: Duration) {
         self.0.closing.cancel();
         self.0.tasks.close();
@@ -168,18 +172,18 @@ impl GarbageCollector {
 }
 
 impl Shared {
-    /// Collects garbage until nothing more is asked.
+    /// Collects the job's garbage until no request is pending.
     async fn run(&self, job: &Name) {
         while let Some(ended) = self.next(job) {
-            // Never closed.
+            // The semaphore is never closed.
             let Ok(_slot) = self.slots.acquire().await else { return };
             let what = format!("delete old checkpoints of `{job}`");
-            // The reason is logged.
+            // `retry` logs the error.
             let _ = retry(&what, &self.closing, || self.collect_garbage(job, ended)).await;
         }
     }
 
-    /// Whether a recorded model has its files in this folder.
+    /// Returns whether a recorded model has its files in this folder.
     async fn is_of_a_model(&self, folder: &str) -> Result<bool, AttemptError> {
         let (records, folder) = ((self.records)(), folder.to_owned());
         let search = move || async move {
@@ -188,17 +192,20 @@ impl Shared {
                 true => records.list(KIND_MODEL, "").map(|(key, _)| key.id).collect(),
                 false => model::shared::versions(&records, &folder),
             };
+
             for id in ids {
                 let found = records.read(KIND_MODEL, &id)?;
                 is_found |= found.is_some_and(|(_, it)| model::flat(&it).fact.key == folder);
             }
+
             records.sound()?;
             Ok(is_found)
         };
         store::off_runtime(search).await
     }
 
-    /// The weeks whose source folders records name. An archived command or pipeline needs its own to run again.
+    /// Returns the weeks whose source folders are still referenced by records. Archived commands
+    /// and pipelines count too, because they need their sources to run again.
     async fn weeks_of_sources(&self) -> Result<BTreeSet<u64>, AttemptError> {
         let records = (self.records)();
         let search = move || async move {
@@ -211,6 +218,7 @@ impl Shared {
                     needed.extend(sources.iter().map(|id| id.week));
                 }
             }
+
             records.sound()?;
             Ok(needed)
         };
@@ -221,15 +229,17 @@ impl Shared {
     async fn collect_sources(self: Arc<Self>) {
         loop {
             let delete = || async {
-                // Only the records of the other clusters could say which folders they need.
+                // In a shared store, we cannot know which folders the other clusters still need.
                 let own = Ownership::of(&(self.records)());
                 if in_time(LIST_WAIT, is_shared(&self.store, own.as_ref())).await? {
                     return Ok(());
                 }
+
                 let needed = self.weeks_of_sources().await?;
                 in_time(DELETE_WAIT, delete_old_sources(&self.store, &needed)).await
             };
-            // The reason is logged.
+
+            // `retry` logs the error.
             let _ = retry("delete old source folders", &self.closing, delete).await;
             tokio::select! {
                 () = self.closing.cancelled() => return,
@@ -238,7 +248,8 @@ impl Shared {
         }
     }
 
-    /// What is asked for the job, taken; when nothing is, its task ends.
+    /// Takes the job's pending request and returns its ended generation. Returns `None` if no
+    /// request is pending, in which case the job's task exits.
     fn next(&self, job: &Name) -> Option<Option<Generation>> {
         let mut jobs = lock(&self.jobs);
         match jobs.get_mut(job) {
@@ -258,12 +269,13 @@ impl Shared {
         job: &Name,
         ended: Option<Generation>,
     ) -> Result<(), AttemptError> {
-        // The records are read first: what they contain is in the listing, and checkpoints that are written later
-        // only refer to ones that stay according to these records.
+        // Read the records before listing the store. Every recorded checkpoint is then in the
+        // listing, and later checkpoints refer only to ones that these records keep.
         let records = (self.records)();
         let retention = Retention::of(&records, job)?;
         let own = Ownership::of(&records);
         drop(records);
+
         if in_time(LIST_WAIT, is_foreign(&self.store, own.as_ref(), job.as_str())).await? {
             return Ok(());
         }
@@ -282,6 +294,7 @@ impl Shared {
             retention.as_ref().is_some_and(|r| r.may_go(step, generation, is_complete, ended))
         };
         let (go, stay): (Vec<_>, Vec<_>) = found.into_iter().partition(may_go);
+
         let refused = match go.is_empty() {
             true => None,
             false => {
@@ -290,6 +303,7 @@ impl Shared {
                 self.delete(job, go, &stay, recorded).await?
             }
         };
+
         if is_folder_contested {
             let remaining = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
             lock(&self.own_checkpoints).forget_deleted(job, &remaining);
@@ -300,7 +314,7 @@ impl Shared {
         if let Some(retention) = &retention {
             in_time(DELETE_WAIT, self.drop_left_models(job, retention)).await?;
         }
-        // These are few and small: one limit for all of them.
+        // Flight logs are few and small, so one timeout covers all of them.
         in_time(DELETE_WAIT, drop_old_flights(&self.store, job)).await?;
         refused.map_or(Ok(()), Err)
     }
@@ -316,11 +330,13 @@ impl Shared {
                 left.push(object.key);
             }
         }
+
         self.store.delete_all(left).await
     }
 
-    /// Deletes checkpoints except the shards that others refer to; returns why one of them could not be deleted.
-    /// What was read of manifests is kept for the next attempt, however this one ends.
+    /// Deletes checkpoints, except for shards that kept checkpoints refer to. Returns
+    /// `Ok(Some(error))` if a checkpoint could not be deleted. References read from manifests are
+    /// cached even if this attempt fails.
     async fn delete(
         &self,
         job: &Name,
@@ -336,8 +352,10 @@ impl Shared {
         needed.extend(
             recorded.map(|(key, digest)| Stays { manifest_key: key, digest: Some(digest) }),
         );
+
         let mut references = lock(&self.references).remove(job).unwrap_or_default();
         let done = self.delete_by(&mut references, job, go, &needed).await;
+
         let mut known = lock(&self.references);
         if known.len() >= REFERENCES_MAX {
             known.clear();
@@ -355,19 +373,21 @@ impl Shared {
     ) -> Result<Option<AttemptError>, AttemptError> {
         let (mut deleted, mut refused) = (0, None);
         in_time(LIST_WAIT, references.read(&self.store, stay)).await?;
-        // The newest first: a manifest goes before what it refers to.
+
+        // Newest first, so that a manifest is deleted before the shards it refers to.
         for found in go.into_iter().rev() {
             let key = found.manifest_key.as_str();
             match in_time(DELETE_WAIT, delete_checkpoint(&self.store, key, references)).await {
                 Ok(was_there) => deleted += usize::from(was_there),
                 Err(error) if error.is_retryable() => return Err(error),
-                // This one stays, with what it refers to. The others are deleted all the same.
+                // Keep this checkpoint and the shards it refers to, but still delete the others.
                 Err(error) => {
                     refused.get_or_insert(error);
                     in_time(LIST_WAIT, references.add(&self.store, key)).await?;
                 }
             }
         }
+
         if deleted > 0 {
             info!(%job, deleted, "deleted checkpoints that are no longer needed");
         }
@@ -394,7 +414,8 @@ async fn delete_folder(shared: &Shared, folder: &str) -> Result<(), AttemptError
 
     let stays = move |key: &str| own.as_ref().is_some_and(|own| !own.may_delete(key));
     in_time(FOLDER_WAIT, store.delete_below(folder, stays)).await?;
-    // Their names are the user's, too.
+
+    // These subfolders have user-chosen names, which are user data too.
     if folder.ends_with("/artifacts") || folder.starts_with("pipelines/") {
         store.remove_empty_folders(folder);
     }

@@ -1,4 +1,5 @@
-//! Encrypts the [tokens of the hub](coordinator_core::hub_tokens) in requests, and opens them for imports.
+//! Encrypts the [Hugging Face Hub tokens](coordinator_core::hub_tokens) in requests, and decrypts
+//! them for model imports.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use serde_json::{Value, json};
 use store::{SigningKeys, seal_alike};
 use tonic::Status;
 
-/// A command whose tokens are secrets of `project`. `None`: it has no token.
+/// Returns the JSON command with its tokens encrypted as secrets of `project`, or `None` if it has
+/// no token.
 pub(super) fn seal(
     keys: &SigningKeys,
     project: &str,
@@ -21,29 +23,35 @@ pub(super) fn seal(
     let Some(Ok(mut command)) = text.map(|text| serde_json::from_str::<Value>(text)) else {
         return Ok(None);
     };
+
     let mut result = Ok(());
     each_plain(&mut command, |name, value| {
-        // Alike each time, or a pipeline that is saved again would miss its cache.
+        // The encryption must be deterministic, or a pipeline that is saved again would miss its
+        // cache.
         match seal_alike(&keys.current(), project, name, value) {
             Some(digits) => *value = format!("{SEALED}{digits}"),
             None => result = Err(Status::invalid_argument(format!("{name} has more than 64 KiB"))),
         }
     });
+
     result.map(|()| Some(command.to_string().into_bytes()))
 }
 
-/// Gives an import the tokens that are secrets of its project.
+/// Decrypts the tokens that belong to an import task's project, and adds them to the task's input.
 pub(super) fn open_for(keys: &SigningKeys, records: &Records, owner: &RecordKey, task: &mut Task) {
     if task.work != IMPORT.work {
         return;
     }
+
     let project = are_on(records).then(|| project_of(records, &owner.kind, &owner.id));
     let (project, mut opened) = (project.map(Option::unwrap_or_default), BTreeMap::new());
     open_all(&mut task.input, |name, digits| {
         opened.insert(digits.to_owned(), store::open_for(project.as_deref(), keys, name, digits)?);
-        // The request keeps the encrypted one, because its variables return in the record.
+        // Leave the encrypted token in the request, because its variables are copied back into the
+        // record.
         None
     });
+
     if let Some(input) = task.input.as_object_mut().filter(|_| !opened.is_empty()) {
         input.insert("hub_tokens".into(), json!(opened));
     }

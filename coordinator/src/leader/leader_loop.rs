@@ -1,4 +1,5 @@
-//! Leads while Raft says so: begins a term, gives it inputs and ticks, and ends it.
+//! Runs the leader role. Whenever Raft elects this coordinator, the loop starts a term and feeds it
+//! inputs and ticks until it ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +16,12 @@ use crate::leader::shared_store::heartbeat;
 use crate::leader::term::{Term, TermEnded, TermOptions};
 use crate::queues::Queues;
 
-/// How often the leader looks at leases and waiting work.
+/// How often the leader checks leases and queued work.
 const TICK: Duration = Duration::from_millis(200);
 /// Pause before the next term, so that Raft's status shows what ended the last one.
 const REST: Duration = Duration::from_millis(50);
 
-/// The part of a coordinator that leads.
+/// Runs one term after another while this coordinator is the Raft leader.
 pub(crate) struct LeaderLoop {
     pub(crate) options: TermOptions,
     pub(crate) queues: Queues,
@@ -35,6 +36,7 @@ impl LeaderLoop {
         let mut terms: u64 = 0;
         let node = self.options.node;
         let mut status = self.options.raft.watch_status();
+
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -44,6 +46,7 @@ impl LeaderLoop {
                     }
                 }
             }
+
             terms += 1;
             let term = status.borrow_and_update().term;
             info!(%node, term, "leading");
@@ -53,30 +56,35 @@ impl LeaderLoop {
                 Some(why @ (TermEnded::NotLeader | TermEnded::Joined)) => {
                     info!(%node, "stopped leading: {why}")
                 }
-                // Ends the coordinator, so that one that can read it may be elected.
+                // Stop this coordinator, so that another one that can read the record may be
+                // elected.
                 Some(TermEnded::Unreadable(cause)) => {
                     let help = "it is damaged, or a newer release wrote it: run that release";
                     return self.options.raft.fail(format!("{cause}; {help}"));
                 }
                 Some(why) => error!(%node, "started over as leader: {why}"),
             }
+
             tokio::time::sleep(REST).await;
         }
     }
 
-    /// One term; `None` at shutdown.
+    /// Runs one term and returns why it ended, or `None` on shutdown.
     async fn lead(&self, epoch: String, shutdown: &CancellationToken) -> Option<TermEnded> {
         let (inputs, mut queue) = mpsc::channel(INPUTS_MAX);
         let over = CancellationToken::new();
         let TermOptions { flight_logs, raft, is_active, .. } = &self.options;
         let (journal, appends) = Journal::new(flight_logs.store.clone(), raft.clone());
+
         let (mut options, reader) = (self.options.clone(), raft.clone());
         let records = move || reader.records();
         let (has_peers, mut members) = (raft.members().has_peers(), raft.watch_members());
         let features = Arc::new(features::Options { has_peers, ..(*self.features).clone() });
         let features = Arc::new(features::Groups::new(features, records, over.clone()));
         options.handlers.add(&ERASE, &features, crate::features::erase);
-        let (feeds, reporters) = Default::default();
+
+        let feeds = Arc::default();
+        let reporters = Arc::default();
         let descriptions = Arc::<Descriptions>::default();
         let leadership = Leadership {
             inputs,
@@ -88,6 +96,7 @@ impl LeaderLoop {
             adoptions: Arc::default(),
             over: over.clone(),
         };
+
         let begun = tokio::select! {
             biased;
             () = shutdown.cancelled() => return None,
@@ -97,6 +106,7 @@ impl LeaderLoop {
             Ok(term) => term,
             Err(ended) => return Some(ended),
         };
+
         let zeros =
             self.queues.restore(raft.clone(), leadership.clone(), flight_logs.store.clone());
         tasks::start(&leadership, appends, zeros, *is_active, has_peers);
@@ -112,19 +122,21 @@ impl LeaderLoop {
             let beating = heartbeat::run(store.clone(), raft.clone(), Arc::clone(&descriptions));
             tokio::spawn(over.clone().run_until_cancelled_owned(beating));
         }
+
         self.leaderships.send_replace(Some(leadership));
         let ended = tokio::select! {
             biased;
-            // This may interrupt a commit: for the others it is as if this process had died.
+            // This may interrupt a commit, which the other coordinators treat like a crash.
             () = shutdown.cancelled() => None,
-            // A leader that is alone takes no leases.
+            // A leader without peers takes no leases, so it needs a new term once a peer joins.
             _ = members.wait_for(|now| now.has_peers()), if !has_peers => Some(TermEnded::Joined),
             ended = serve_term(&mut term, &mut queue) => Some(ended),
         };
-        // First new callers are refused, then the answers and sessions of the term end.
+
+        // Reject new callers first, then end the term's pending requests and sessions.
         self.leaderships.send_replace(None);
         if ended.is_none() && *is_active {
-            // No leader may follow, as after a local run.
+            // There may be no next leader, for example after a local run.
             descriptions.flush(None).await;
             heartbeat::write_last(&flight_logs.store, &raft.records(), &descriptions).await;
         }
@@ -133,7 +145,7 @@ impl LeaderLoop {
     }
 }
 
-/// Feeds the term until it ends.
+/// Feeds inputs and ticks to the term until it ends.
 async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) -> TermEnded {
     let mut ticks = tokio::time::interval(TICK);
     loop {
@@ -146,7 +158,8 @@ async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) ->
                     term.reads(0);
                 }
                 let ticked = if has_room { term.tick() } else { Ok(()) };
-                // From its end on, or slow ticks would leave no time for the inputs.
+                // Count the interval from the end of the tick, or slow ticks would starve the
+                // inputs.
                 ticks.reset();
                 ticked
             }
@@ -155,6 +168,7 @@ async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) ->
                 term.act(input)
             }
         };
+
         if let Err(ended) = acted {
             return ended;
         }

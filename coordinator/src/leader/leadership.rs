@@ -1,6 +1,7 @@
 //! The queue through which the services send inputs to the leader while this coordinator leads.
 //!
-//! Every term has its own queue. When the term ends, all callers that still wait for an answer get an error.
+//! Every term has its own queue. When the term ends, all callers still waiting for a response get
+//! an error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,79 +31,83 @@ use crate::queues::reporters::Reporters;
 use crate::rpc::session_handle::SessionHandle;
 use crate::rpc::status::leadership_lost;
 
-/// Largest number of inputs that wait for the leader. If the queue is full, the callers wait.
+/// Callers wait while the leader's input queue is full.
 pub(crate) const INPUTS_MAX: usize = 1024;
-/// Longest time until a request is committed.
+/// How long a caller waits for its request to be committed.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// Longest wait for workers to upload points. A reader then gets what the store has, and is told if that is old.
+/// How long to wait for workers to upload metric points. After that, the reader gets the stored
+/// points, with a notice if they are stale.
 const UPLOAD_WAIT: Duration = Duration::from_secs(3);
 
-/// An input of the leader.
+/// A message in the leader's input queue.
 pub(crate) enum LeaderInput {
-    /// A request of a client.
+    /// A client request.
     Client(Box<ClientRequest>),
     /// A worker has connected. Its token and cluster id are already checked.
     Attach { session: SessionId, hello: Box<WorkerHello>, sequence: u64, handle: SessionHandle },
-    /// A message of a worker.
+    /// A message from a worker.
     Message { session: SessionId, sequence: u64, message: Box<WorkerMessage> },
     /// A worker has disconnected.
     Detached { session: SessionId },
-    /// The result of an effect.
+    /// An input for the decision core, such as the result of an effect.
     Core(Input),
-    /// The store's answer to the claim of a name.
+    /// The result of claiming a name in the store.
     Claimed { name: Name, is_granted: bool },
-    /// A change of the archive. The reply follows its commit.
+    /// Changes the record archive. Replies after the commit.
     Archive { step: Archiving, reply: oneshot::Sender<()> },
-    /// Gives the journal a folder. The reply follows its commit.
+    /// Assigns a store folder to the journal. Replies after the commit.
     NameJournal { reply: oneshot::Sender<()> },
-    /// Changes the records of the audit log, and adds events. The reply follows the commit of all earlier transactions.
+    /// Updates the audit log's records and adds events. Replies once all earlier transactions are
+    /// committed.
     Audit { writes: Vec<Write>, events: Vec<Event>, reply: oneshot::Sender<()> },
-    /// Removes the notes of deletions that have ended. The reply follows the commit.
+    /// Removes the markers of finished deletions. Replies after the commit.
     Forget { notes: Vec<RecordKey>, reply: oneshot::Sender<()> },
-    /// The next step of a change of the coordinators. The reply follows its commit; false: another step was faster.
+    /// Applies the next step of a membership change. Replies after the commit, or with `false` if
+    /// another change came first.
     Members { next: Members, reply: oneshot::Sender<bool> },
-    /// Replaces the record of the signing keys. The reply follows the commit; false: it was no longer `former`.
+    /// Replaces the signing key record. Replies after the commit, or with `false` if the record no
+    /// longer equals `expected`.
     Keys { former: Option<Arc<[u8]>>, next: Vec<u8>, reply: oneshot::Sender<bool> },
-    /// Asks for the workers.
+    /// Lists the workers.
     Workers { all: bool, reply: oneshot::Sender<Vec<WorkerView>> },
-    /// Asks for the sessions of the workers that run a workload.
+    /// Lists the sessions of the workers that run a workload.
     Sessions { workload: Name, generation: Generation, reply: oneshot::Sender<Vec<SessionHandle>> },
-    /// Asks for the leader's time, and for what is idle.
+    /// Returns the leader's time, and the idle endpoints and notebooks.
     Idle { request: Request, reply: oneshot::Sender<(Millis, Vec<Idle>)> },
-    /// Asks what waits and why.
+    /// Lists the queued workloads and why they wait.
     Queue { reply: oneshot::Sender<QueueView> },
-    /// Sends a question to the ranks of a job, and returns their tasks and workers.
+    /// Sends a query to a job's ranks, and returns their tasks and workers.
     Ranks {
         job: Name,
         generation: Generation,
-        /// The number of the question.
+        /// Matches the ranks' responses to this query.
         request: u64,
         question: LeaderQuestion,
         reply: oneshot::Sender<Vec<TaskPlace>>,
     },
 }
 
-/// A question to the ranks of a job. The answers are never recorded.
+/// A diagnostic query for a job's ranks. The responses are never recorded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LeaderQuestion {
-    /// Their flight logs, with at most this number of operations.
+    /// Requests each rank's flight log, with at most `max_entries` operations.
     Flight { entries: u32 },
-    /// The stacks of all ranks or of one; `keep`: the workers also save them in the store.
+    /// Requests the stack traces of all ranks, or of one rank.
     Stacks { only: Option<Rank>, keep: bool },
 }
 
-/// A request of a client.
+/// A client's command, with the channel for the response.
 pub(crate) struct ClientRequest {
     pub(crate) caller: Caller,
     pub(crate) command: Command,
-    /// A request with the id of an earlier one is only answered again.
+    /// A request with a repeated id gets a response, but is not executed again.
     pub(crate) request_id: String,
-    /// Receives the answer as JSON, after the commit.
+    /// Receives the JSON response after the commit.
     pub(crate) reply: oneshot::Sender<Result<Vec<u8>, Status>>,
 }
 
-/// One term of this coordinator as leader.
+/// A handle to the leader, valid for one term.
 #[derive(Clone)]
 pub(crate) struct Leadership {
     pub(crate) inputs: mpsc::Sender<LeaderInput>,
@@ -116,11 +121,11 @@ pub(crate) struct Leadership {
     pub(crate) over: CancellationToken,
 }
 
-/// The current term, if this coordinator leads.
+/// Holds the current term's handle, or `None` if this coordinator is not the leader.
 pub(crate) type Leaderships = watch::Receiver<Option<Leadership>>;
 
 impl Leadership {
-    /// Sends a request to the leader. Returns the answer as JSON after the commit.
+    /// Sends a request to the leader. Returns the JSON response after the commit.
     pub(crate) async fn request(
         &self,
         caller: Caller,
@@ -131,7 +136,7 @@ impl Leadership {
         self.ask(|reply| LeaderInput::Client(request(reply))).await?
     }
 
-    /// Tells the leader how many requests there are for workloads of replicas.
+    /// Reports the request load of serving workloads to the leader.
     pub(crate) async fn demand(
         &self,
         source: String,
@@ -141,12 +146,14 @@ impl Leadership {
         self.inputs.send(input).await.map_err(|_| leadership_lost())
     }
 
-    /// Gives the leader the result of an effect. If the term has ended, the next leader does it again.
+    /// Sends an effect's result to the leader. If the term has ended, the next leader repeats the
+    /// effect.
     pub(crate) async fn tell(&self, input: Input) {
         let _ = self.inputs.send(LeaderInput::Core(input)).await;
     }
 
-    /// Gives the leader the store's answer to a claim. If the term has ended, the next leader claims again.
+    /// Sends the result of a name claim to the leader. If the term has ended, the next leader
+    /// claims again.
     pub(crate) async fn answer_claim(&self, name: Name, is_granted: bool) {
         let _ = self.inputs.send(LeaderInput::Claimed { name, is_granted }).await;
     }
@@ -156,12 +163,12 @@ impl Leadership {
         self.ask(|reply| LeaderInput::NameJournal { reply }).await
     }
 
-    /// Returns when this change of the audit log is committed.
+    /// Updates the audit log and waits for the commit.
     pub(crate) async fn audit(&self, writes: Vec<Write>, events: Vec<Event>) -> Result<(), Status> {
         self.ask(|reply| LeaderInput::Audit { writes, events, reply }).await
     }
 
-    /// Commits other signing keys. False if their record is no longer `former`.
+    /// Commits new signing keys. Returns `false` if their record no longer equals `expected`.
     pub(crate) async fn replace_keys(
         &self,
         former: Option<Arc<[u8]>>,
@@ -170,22 +177,24 @@ impl Leadership {
         self.ask(|reply| LeaderInput::Keys { former, next, reply }).await
     }
 
-    /// Returns when these notes of deletions are removed.
+    /// Removes deletion markers and waits for the commit.
     pub(crate) async fn forget(&self, notes: Vec<RecordKey>) -> Result<(), Status> {
         self.ask(|reply| LeaderInput::Forget { notes, reply }).await
     }
 
-    /// Commits other coordinators. False if they were decided before the last change.
+    /// Commits a new set of coordinators. Returns `false` if `next` is based on an outdated
+    /// membership.
     pub(crate) async fn regroup(&self, next: Members) -> Result<bool, Status> {
         self.ask(|reply| LeaderInput::Members { next, reply }).await
     }
 
-    /// The workers. `all`: also those that are lost or have left.
+    /// Lists the workers. `include_gone` adds those that are lost or have left.
     pub(crate) async fn workers(&self, all: bool) -> Result<Vec<WorkerView>, Status> {
         self.ask(|reply| LeaderInput::Workers { all, reply }).await
     }
 
-    /// Has the workers upload the points that they hold back for the idle replicas of a workload.
+    /// Makes the workers upload the metric points they have buffered for a workload's idle
+    /// replicas.
     pub(crate) async fn upload_points(&self, id: Name, generation: Generation) {
         let uploaded = async {
             let workload = id.clone();
@@ -197,17 +206,17 @@ impl Leadership {
         let _ = tokio::time::timeout(UPLOAD_WAIT, uploaded).await;
     }
 
-    /// The leader's time, and the endpoints and notebooks that are idle.
+    /// Returns the leader's time, and the idle endpoints and notebooks.
     pub(crate) async fn idle(&self, request: Request) -> Result<(Millis, Vec<Idle>), Status> {
         self.ask(|reply| LeaderInput::Idle { request, reply }).await
     }
 
-    /// What waits and why.
+    /// Returns the queued workloads and why they wait.
     pub(crate) async fn queue(&self) -> Result<QueueView, Status> {
         self.ask(|reply| LeaderInput::Queue { reply }).await
     }
 
-    /// Sends a question to ranks of a job. Returns their tasks and workers.
+    /// Sends a query to a job's ranks. Returns their tasks and workers.
     pub(crate) async fn ask_ranks(
         &self,
         job: Name,
@@ -227,6 +236,7 @@ impl Leadership {
             self.inputs.send(input(reply)).await.map_err(|_| leadership_lost())?;
             answer.await.map_err(|_| leadership_lost())
         };
+
         tokio::time::timeout(ANSWER_WAIT, asked).await.unwrap_or_else(|_| {
             let wait = ANSWER_WAIT.as_secs();
             Err(Status::unavailable(format!(

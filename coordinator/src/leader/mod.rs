@@ -1,4 +1,4 @@
-//! What a coordinator does while it leads: it feeds the core and carries out its decisions.
+//! The leader role of a coordinator: feeds inputs to the decision core and executes its decisions.
 
 pub(crate) mod adopt;
 pub(crate) mod attempts;

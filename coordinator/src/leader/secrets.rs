@@ -1,7 +1,7 @@
-//! The secrets with which the ranks of a job authenticate each other.
+//! The secrets with which a job's ranks (its *gang*) authenticate each other.
 //!
-//! They are only in the memory of the leader, never in a record or a log. A new leader does not know them.
-//! If it has to start ranks, it starts a new generation.
+//! The secrets exist only in the leader's memory, never in a record or a log. A new leader does not
+//! know them, so it begins a new generation if it has to start ranks.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,13 @@ pub(crate) struct GangSecrets {
 }
 
 impl GangSecrets {
-    /// The secret of a generation.
+    /// Returns the secret for a job's generation.
     pub(crate) fn of(&mut self, job: &Name, generation: Generation) -> Result<Secret, RandomError> {
         let key = (job.clone(), generation);
         if let Some(secret) = self.drawn.get(&key) {
             return Ok(secret.clone());
         }
+
         let secret = Secret::new(random_hex::<SECRET_BYTES>()?);
         self.drawn.insert(key, secret.clone());
         Ok(secret)
@@ -40,10 +41,13 @@ mod tests {
     fn a_generation_keeps_its_secret_until_it_is_forgotten() {
         let mut secrets = GangSecrets::default();
         let job: Name = "a".parse().expect("a name");
+
         let first = secrets.of(&job, Generation(1)).expect("random");
         assert!(first == secrets.of(&job, Generation(1)).expect("random"));
+
         let second = secrets.of(&job, Generation(2)).expect("random");
         assert!(first != second);
+
         secrets.forget(&job, Generation(1));
         assert!(second == secrets.of(&job, Generation(2)).expect("random"));
         assert!(first != secrets.of(&job, Generation(1)).expect("random"));

@@ -1,4 +1,5 @@
-//! The leader's work for a store that outlives the cluster, and that other clusters may use too.
+//! Leader tasks for an object store that outlives the cluster and may be shared with other
+//! clusters.
 
 pub(crate) mod adoption;
 pub(crate) mod descriptions;

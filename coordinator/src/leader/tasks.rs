@@ -1,8 +1,9 @@
-//! Runs the slow work that records need, beside the leader's loop. Tasks end with the term. The next leader starts them
-//! again, so they must be harmless to repeat.
+//! Runs slow background tasks for records, outside the leader loop. Tasks are cancelled when the
+//! term ends and restarted by the next leader, so they must be idempotent.
 //!
-//! A heavy task never runs in this process: the core places each attempt on a worker, or in a child of this coordinator.
-//! While roles are on, every task of a project is [confined](store::confined) to it.
+//! A heavy task never runs in this process: the core places each attempt on a worker, or in a child
+//! process of this coordinator. When roles are enabled, each task is [confined](store::confined) to
+//! its project.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -13,7 +14,7 @@ use api::protocol::tenant::Reach;
 use api::records::Workload;
 use api::spec::Spec;
 use api::tracking::KIND_RUN;
-use coordinator_core::kinds::publish::{PUBLISH, STORE_WAIT_PREFIX};
+use coordinator_core::kinds::publish::PUBLISH;
 use coordinator_core::rights::{REFUSE, check_address};
 use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task, Weight};
 use serde_json::Value;
@@ -28,24 +29,26 @@ use crate::raft_node::RaftHandle;
 use crate::rpc::session_handle::SessionHandle;
 use crate::task_handlers::{Heavy, TaskHandlers};
 
-/// Tasks of one type that work at the same time. So large uploads never hold up an alarm.
+/// The limit applies per task type, so that large uploads never delay an alarm.
 const AT_ONCE: usize = 16;
-/// For so long, a task is tried again after errors that may pass. A publication waits for the store without a limit.
+/// How long a task is retried after temporary errors. Publishing waits for the store indefinitely.
 const RETRY_FOR: Duration = Duration::from_secs(3600);
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// After [`Place::Later`].
+/// The delay before requesting a placement again after [`Place::Later`].
 const PAUSE_PLACE: Duration = Duration::from_millis(100);
-/// They say where models come from, which must not depend on the worker. An empty one counts as absent.
+/// Variables passed to offloaded tasks, so that the source of models does not depend on the worker.
+/// An empty value means unset.
 const HUB_VARIABLES: [&str; 4] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HOME", "HF_HUB_CACHE"];
 
-/// The tasks of this process that publish the results of workloads that have ended.
+/// Tracks the tasks that publish the results of finished workloads, so that shutdown can wait for
+/// them.
 static LAST_PUBLICATIONS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// A place, and the session of its worker.
+/// Where an attempt runs, with the worker's session if it runs on a worker.
 type Placed = (Place, Option<SessionHandle>);
 
-/// The tasks of one term. Dropping this cancels them.
+/// Runs the tasks of one term, and cancels them when dropped.
 pub(crate) struct Tasks {
     handlers: Arc<TaskHandlers>,
     raft: RaftHandle,
@@ -63,11 +66,12 @@ impl Tasks {
         }
     }
 
-    /// The result comes back as an input.
+    /// Starts a task. The leader receives the result as an input with the same `ticket`.
     pub(crate) fn start(&mut self, leader: Leadership, ticket: u64, owner: RecordKey, task: Task) {
         self.running.retain(|_, (task, _)| !task.is_finished());
         let slots = self.slots.entry(task.work).or_insert_with(|| Semaphore::new(AT_ONCE).into());
         let (slots, handlers) = (Arc::clone(slots), Arc::clone(&self.handlers));
+
         let (place, places) = mpsc::channel(1);
         let mut run =
             Run { leader, handlers, raft: self.raft.clone(), ticket, owner, task, places };
@@ -89,7 +93,7 @@ impl Tasks {
             _ => None,
         };
         if let Some((_, places)) = self.running.get(&ticket) {
-            // It asks for one place at a time.
+            // A task requests one placement at a time, so the channel is never full.
             let _ = places.try_send((place, session));
         }
     }
@@ -99,7 +103,7 @@ impl Tasks {
     }
 }
 
-/// One task.
+/// The state of one task across its attempts.
 struct Run {
     leader: Leadership,
     handlers: Arc<TaskHandlers>,
@@ -116,25 +120,29 @@ impl Run {
         if work == REFUSE {
             return Err(self.task.input.as_str().unwrap_or_default().to_owned());
         }
+
         let publication =
             (work == PUBLISH.work).then(|| PUBLISH.decode(&self.task.input).ok()).flatten();
         let _awaited =
             publication.as_ref().filter(|it| it.is_last).map(|_| LAST_PUBLICATIONS.token());
         let heavy = self.handlers.heavy.clone().filter(|_| weight != Weight::Light);
-        // A path, or an address on loopback, means something else on another host.
-        let is_local =
-            publication.iter().flat_map(|it| &it.outputs).any(|it| it.uri.starts_with("file://"))
-                || weight == Weight::HeavyWithHttp
-                    && heavy.as_ref().is_some_and(|it| it.is_http_local);
+
+        // A file path or loopback address would refer to something else on another host.
+        let outputs = || publication.iter().flat_map(|request| &request.outputs);
+        let is_local = outputs().any(|output| output.uri.starts_with("file://"))
+            || weight == Weight::HeavyWithHttp && heavy.as_ref().is_some_and(|options| options.is_http_local);
         let mut workers = if is_local { Eligible::OnHost(own_host()) } else { Eligible::All };
-        // Only this coordinator knows all that is closed on its host, and a worker of an earlier release confines nothing.
+
+        // Only this coordinator knows all forbidden paths on its host, and workers of earlier
+        // releases do not confine tasks.
         let store = format!("{}/", self.handlers.store.trim_end_matches('/'));
         let is_of_user = |uri: &str| uri.starts_with("file://") && !uri.starts_with(&store);
         if self.task.tenant.is_some()
-            && publication.iter().flat_map(|it| &it.outputs).any(|it| is_of_user(&it.uri))
+            && outputs().any(|output| is_of_user(&output.uri))
         {
             workers = Eligible::None;
         }
+
         let (mut attempt, mut first_error, mut pause) = (Attempt::First, None, PAUSE_FIRST);
         loop {
             let slot = slots.acquire().await;
@@ -143,9 +151,10 @@ impl Run {
                 None => self.run_here().await,
             };
             drop(slot);
+
             let (error, next) = match outcome {
-                // Otherwise the records lag behind the metrics that programs have logged, and the next step of a
-                // pipeline would take an earlier value for the result.
+                // Bring the records up to date with the logged metrics, or the next pipeline step
+                // could mistake an earlier value for the result.
                 Outcome::Done(output) if publication.is_some() => {
                     match self.leader.journal.prepare_list(&self.leader, &[KIND_RUN]).await {
                         Ok(_) => return Ok(output),
@@ -160,9 +169,7 @@ impl Run {
                 }
             };
             warn!(owner = %self.owner, error = error.message, "cannot {work}");
-            let waits_for_store = publication.is_some()
-                && error.is_temporary
-                && error.message.starts_with(STORE_WAIT_PREFIX);
+            let waits_for_store = publication.is_some() && error.is_store_unavailable();
             if waits_for_store {
                 if self.is_wait_stopped() {
                     return Err(format!("stopped while {}", error.message));
@@ -170,26 +177,29 @@ impl Run {
                 // An outage does not count towards the time limit.
                 first_error = None;
             }
-            // Losses are counted instead, however long the task has run between them.
+
+            // Lost attempts are limited by count instead, however long the task ran between them.
             if !error.is_temporary
                 || next == Attempt::AfterError
                     && first_error.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
             {
                 return Err(error.message);
             }
+
             sleep(pause).await;
             (attempt, pause) = (next, (pause * 2).min(PAUSE_MAX));
         }
     }
 
-    /// Whether the workload that owns this publication was stopped after its processes had ended.
+    /// Returns whether the workload that owns this publication was stopped after its processes had
+    /// ended.
     fn is_wait_stopped(&self) -> bool {
         let found = self.raft.records().read::<Workload<Spec>>(&self.owner.kind, &self.owner.id);
         let Ok(Some((_, workload))) = found else { return false };
         workload.status.phase.is_terminal() && workload.status.stop_asked
     }
 
-    /// Absent while roles are off.
+    /// Returns what the task's project may access, or `None` if roles are disabled.
     async fn reach(&self) -> Option<Reach> {
         let (handlers, tenant) = (Arc::clone(&self.handlers), self.task.tenant.clone()?);
         Some(store::off_runtime(move || std::future::ready(handlers.reach(&tenant))).await)
@@ -201,8 +211,9 @@ impl Run {
             let rule: Rule = Box::new(move |address| check_address(&records, &project, address));
             Confinement { reach, store: self.handlers.store.clone(), rule: Some(rule) }
         });
+
         let (handlers, Task { work, input, .. }) = (Arc::clone(&self.handlers), self.task.clone());
-        // On its own, so that a panic is a result, too.
+        // Spawn a separate task, so that a panic becomes an outcome.
         let run = tokio::spawn(async move { handlers.run(work, input, confinement).await });
         match AbortOnDropHandle::new(run).await {
             Ok(result) => result.map_or_else(Outcome::Failed, Outcome::Done),
@@ -218,12 +229,14 @@ impl Run {
     ) -> Outcome {
         let reach = self.reach().await;
         let variable = |name: &str| (name.to_owned(), std::env::var(name).unwrap_or_default());
-        // The S3 server of the coordinators must be able to replace and delete what is in its buckets.
+        // Local files are written as our user, so that the coordinators' S3 server can replace and
+        // delete them.
         let has_files = self.task.work == PUBLISH.work
             && (self.handlers.store.starts_with("file://") || *workers != Eligible::All);
-        // If the leader is offline, so is its task on any worker.
+        // If the leader is in offline mode, the task is too, on any worker.
         let offline = api::outside::variables(|_| true).into_iter();
         let offline = offline.map(|(name, value)| (name.to_owned(), value.to_owned()));
+
         let task = Offload {
             work: self.task.work.to_owned(),
             input: self.task.input.clone(),
@@ -233,6 +246,7 @@ impl Run {
             environment: HUB_VARIABLES.map(variable).into_iter().chain(offline).collect(),
             reach,
         };
+
         loop {
             let (ticket, eligible, now) = (self.ticket, workers.clone(), attempt.clone());
             self.leader.tell(Input::TaskReady { ticket, workers: eligible, attempt: now }).await;
@@ -244,6 +258,7 @@ impl Run {
                     continue;
                 }
             };
+
             let outcome = match session {
                 Some(session) => session.offload(task.clone()).await,
                 None => None,
@@ -251,7 +266,8 @@ impl Run {
             let why = match outcome {
                 None => return Outcome::Lost(format!("its worker on `{host}` was lost")),
                 Some(Outcome::NotStarted(why)) => why,
-                // A worker may lack what the coordinator has: a way to the hub, keys for a bucket, the right to a folder.
+                // A worker may lack something that the coordinator has: a route to the hub, bucket
+                // credentials or folder permissions.
                 Some(Outcome::Failed(error)) => error.message,
                 Some(outcome) => return outcome,
             };
@@ -262,22 +278,24 @@ impl Run {
 }
 
 fn temporary(message: String) -> TaskError {
-    TaskError { message, is_temporary: true }
+    TaskError { message, is_temporary: true, code: None }
 }
 
-/// As workers report theirs.
+/// Returns this machine's hostname, in the form that workers report.
 fn own_host() -> String {
     nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Waits a while for the results of workloads that have ended. The next leader publishes the rest.
+/// Waits up to `timeout` for the results of finished workloads to be published. The next leader
+/// publishes the remainder.
 pub async fn finish_publishing(limit: Duration) {
     if LAST_PUBLICATIONS.is_empty() {
         return;
     }
+
     LAST_PUBLICATIONS.close();
     match tokio::time::timeout(limit, LAST_PUBLICATIONS.wait()).await {
-        // So that the leader records it. Otherwise the next one writes the same again.
+        // Give the leader time to record the result, or the next leader would publish it again.
         Ok(()) => sleep(Duration::from_secs(1)).await,
         Err(_) => {
             warn!("some results are not published yet; this continues when the cluster runs again")

@@ -1,11 +1,11 @@
-//! One term of a leader: for each input the core decides, the transaction is committed, and the effects are
-//! carried out.
+//! One leader term. For each input, the core makes a decision, its transaction is committed, and
+//! its effects are executed.
 //!
-//! Commits overlap: the next input is decided while earlier transactions are not committed yet, with records
-//! that already contain them. Invariants:
-//! - effects, answers and acknowledgements wait for the commit of their own transaction and of all before it,
-//!   and keep the order of the decisions;
-//! - if a transaction is not committed as expected, the term ends, and nothing that was decided after it has any
+//! Commits are pipelined: the next input is decided against records that already include earlier,
+//! uncommitted transactions. Invariants:
+//! - Effects, responses and acknowledgements wait until their own transaction and all earlier ones
+//!   are committed, and keep the order of the decisions.
+//! - If a transaction is not committed as expected, the term ends, and no later decision has any
 //!   effect.
 
 mod begin;
@@ -47,16 +47,17 @@ use crate::rpc::session_handle::SessionHandle;
 use crate::rpc::status::{KIND_REFUSAL, refused, remember, remembered};
 use crate::task_handlers::TaskHandlers;
 
-/// Uncommitted transactions before the next input has to wait. One write to the disk takes many.
+/// Inputs wait once this many transactions are uncommitted. A single disk write can commit many.
 const UNDER_WAY_MAX: usize = 64;
-/// Ticks in a row before waiting inputs get their turn. If there is more to do, it is done after the next input.
+/// Keeps ticks from starving inputs. Remaining work continues after the next input.
 const TICKS_AT_ONCE: usize = 64;
-/// After so many transactions, the records are taken from Raft again. The next change of each kind then copies its map.
+/// After this many transactions, the term switches back to Raft's copy of the records. The next
+/// change to each kind then copies that kind's map.
 const SHARE_AFTER: u64 = 250;
-// Each tick after an input may add a transaction, and the roster two.
+// Each tick after an input may add one transaction, and the worker roster may add two.
 const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE + 2 < PROPOSALS_MAX);
 
-/// Why a leader epoch ended.
+/// Why a leader term ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TermEnded {
     #[error("another coordinator leads now")]
@@ -90,7 +91,7 @@ impl From<ProposeError> for TermEnded {
     }
 }
 
-/// Milliseconds since the epoch. They never go back during a term.
+/// Unix time in milliseconds that never goes backwards during a term.
 struct Clock {
     began: Instant,
     began_ms: u64,
@@ -106,7 +107,7 @@ impl Clock {
     }
 }
 
-/// What every term needs.
+/// The settings and services shared by all terms.
 #[derive(Clone)]
 pub(crate) struct TermOptions {
     pub(crate) leader: coordinator_core::LeaderOptions,
@@ -114,7 +115,7 @@ pub(crate) struct TermOptions {
     pub(crate) raft: RaftHandle,
     pub(crate) gc: GarbageCollector,
     pub(crate) archiver: Archiver,
-    /// Whether a new leader repeats the garbage collection of the former one.
+    /// Whether the leader runs background maintenance, such as catching up on garbage collection.
     pub(crate) is_active: bool,
     pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) handlers: TaskHandlers,
@@ -122,11 +123,10 @@ pub(crate) struct TermOptions {
     pub(crate) audit_log: AuditLog,
     /// Whether tasks get short-lived keys for the store.
     pub(crate) issues_keys: bool,
-    /// Where programs find the HTTP port of this coordinator.
+    /// The URL at which user programs reach this coordinator's HTTP port.
     pub(crate) http: crate::http::HttpUrl,
 }
 
-/// What is done after a commit.
 type Then = Box<dyn FnOnce(&mut Term) -> Result<(), TermEnded> + Send>;
 
 /// A transaction that is proposed but not yet committed.
@@ -145,27 +145,27 @@ pub(crate) struct Term {
     tasks: Tasks,
     status: watch::Receiver<RaftStatus>,
     raft_term: u64,
-    /// With everything that was decided, committed or not.
+    /// The records with all decisions applied, including uncommitted ones.
     records: Records,
-    /// In the order of the log.
+    /// The uncommitted transactions, in log order.
     under_way: VecDeque<UnderWay>,
     transactions: u64,
-    /// Their number when `records` were last taken from Raft.
+    /// The transaction count when `records` was last taken from Raft.
     shared_at: u64,
     appender: Appender,
-    /// The command that is being decided.
+    /// The audit entry for the command that is being decided.
     attempt: Option<Attempt>,
     lag: Lag,
     last_reason: String,
     options: TermOptions,
-    /// The queue of this term, for the results of effects.
+    /// The handle through which effects send their results back to this term.
     leadership: Leadership,
-    /// The unique name of this term, with which the request ids of its transactions begin.
+    /// This term's unique name, used as the prefix of its transactions' request ids.
     epoch: String,
 }
 
 impl Term {
-    /// Waits for the next commit and does what had to wait for it. An error if another coordinator leads.
+    /// Waits for the next commit and runs its callbacks. Fails if leadership is lost.
     pub(crate) async fn settle(&mut self) -> Result<(), TermEnded> {
         let term = self.raft_term;
         let first = self.under_way.front_mut();
@@ -182,19 +182,21 @@ impl Term {
             }
             applied = applied => applied,
         };
+
         let outcome = applied.unwrap_or(Err(ProposeError::Stopped))?;
         let Some(done) = self.under_way.pop_front() else { return Ok(()) };
         committed(outcome)?;
-        done.then.into_iter().try_for_each(|then| then(self))
+        done.then.into_iter().try_for_each(|callback| callback(self))
     }
 
-    /// Whether the next input may be decided now: not while a commit is slow or many are waited for.
+    /// Returns whether the term can take another input. It cannot while a commit is slow or too
+    /// many are pending.
     pub(crate) fn has_room(&self) -> bool {
         self.under_way.len() < UNDER_WAY_MAX
             && self.under_way.front().is_none_or(|first| first.since.elapsed() < AWAY)
     }
 
-    /// Does something after everything decided so far is committed.
+    /// Runs `callback` once all decisions so far are committed.
     fn then(
         &mut self,
         act: impl FnOnce(&mut Self) -> Result<(), TermEnded> + Send + 'static,
@@ -208,7 +210,7 @@ impl Term {
         }
     }
 
-    /// Answers a caller, who may be gone, after everything decided so far is committed.
+    /// Sends a response once all decisions so far are committed. The caller may be gone by then.
     fn reply<T: Send + 'static>(
         &mut self,
         reply: oneshot::Sender<T>,
@@ -220,17 +222,18 @@ impl Term {
         })
     }
 
-    /// An input is read, or there is none. So many others are `waiting`.
+    /// Updates the lag estimate after polling the input queue, which still holds `queue_len`
+    /// inputs.
     pub(crate) fn reads(&mut self, waiting: usize) {
         self.lag.reads(self.clock.now(), waiting);
     }
 
-    /// Acts on one input, then ticks until nothing is left to commit.
+    /// Handles one input, then ticks until nothing is left to commit.
     pub(crate) fn act(&mut self, input: LeaderInput) -> Result<(), TermEnded> {
         let has_written = match input {
             LeaderInput::Client(request) => self.answer(*request)?,
             LeaderInput::Attach { session, hello, sequence, handle } => {
-                // It may have been revoked since it connected.
+                // The worker's identity may have been revoked since it connected.
                 if let Err(status) = identity::label(handle.claim.as_ref(), &self.records) {
                     handle.close(status);
                     return Ok(());
@@ -330,6 +333,7 @@ impl Term {
                 return self.reply(reply, workers);
             }
         };
+
         match has_written {
             true if self.leader.is_large() => self.repeat(Input::Committed),
             true => self.tick(),
@@ -360,13 +364,14 @@ impl Term {
         Ok(())
     }
 
-    /// Lets the leader act on the time, and repeats this while there is something to commit.
+    /// Lets the core make its time-based decisions, until nothing is left to commit.
     pub(crate) fn tick(&mut self) -> Result<(), TermEnded> {
         self.share_records();
         self.repeat(Input::Tick)
     }
 
-    /// Raft has applied the same transactions to its own records. Without this, both would keep all that a term writes.
+    /// Replaces the term's records with Raft's identical ones. Otherwise both would keep their own
+    /// copy of everything that the term writes.
     fn share_records(&mut self) {
         if self.under_way.is_empty() && self.transactions - self.shared_at >= SHARE_AFTER {
             let records = self.options.raft.records();
@@ -402,12 +407,14 @@ impl Term {
         Ok(decided.has_written)
     }
 
+    /// Handles a client request. Returns whether the core's decision produced a transaction.
     fn answer(&mut self, request: ClientRequest) -> Result<bool, TermEnded> {
         let ClientRequest { caller, command, request_id, reply } = request;
         let is_new = self.records.outcome(&request_id).is_none();
         if is_new && let Err(status) = self.appender.check(&self.records, &command) {
             return self.reply(reply, Err(status)).map(|()| false);
         }
+
         if let Command::RecordAudit { events } = &command {
             if is_new {
                 let writes = self.appender.append(&self.records, events);
@@ -415,17 +422,19 @@ impl Term {
             }
             return self.reply(reply, to_json(&())).map(|()| false);
         }
+
         self.attempt = Attempt::of(&caller, &command).filter(|_| is_new);
         let is_deletion = matches!(command, Command::Delete { .. } | Command::ForgetWorker { .. });
         let can_revoke = identity::can_revoke(&command);
         let mut has_written = false;
-        // A repeated request is answered with the record of the first attempt.
+        // A repeated request skips the decision, and gets the record from its first attempt.
         if self.records.outcome(&request_id).is_none() {
             let decided =
                 self.decide(Input::Command { caller, command }, Some(request_id.clone()))?;
             if let Some(Err(refusal)) = decided.reply {
                 let status = refused(refusal);
-                // Another copy of the request may still be on its way, and arrive when it would succeed.
+                // Record the refusal, because a delayed duplicate of the request could otherwise
+                // succeed later.
                 if let Some(refusal) = remember(&status).filter(|_| !decided.has_written) {
                     self.commit(refusal, Some(request_id))?;
                 }
@@ -434,12 +443,14 @@ impl Term {
             }
             has_written = decided.has_written;
         }
+
         if can_revoke {
             self.then(|term| {
                 term.close_revoked();
                 Ok(())
             })?;
         }
+
         let answer = match (self.records.outcome(&request_id), self.records.subject(&request_id)) {
             (_, Some(key)) if key.kind == KIND_REFUSAL => Err(remembered(key)),
             (Some(Outcome::Committed), Some(key)) if is_deletion => to_json(&key.id),
@@ -452,7 +463,7 @@ impl Term {
         Ok(has_written)
     }
 
-    /// A record, or a worker, as it stands now.
+    /// Returns the current state of a record or worker as JSON.
     fn describe(&self, key: &RecordKey) -> Result<Vec<u8>, Status> {
         let gone = || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
         if key.kind == KIND_WORKER {
@@ -466,26 +477,30 @@ impl Term {
         let now = self.clock.now();
         if let Some(milliseconds) = self.lag.take(now) {
             warn!("the coordinator paused for {milliseconds} ms (slow disk or busy processor)");
-            // This only extends leases and other waits.
+            // The decision can be ignored: this input only extends leases and other deadlines.
             self.leader.decide(&self.records, now, Input::WasAway { milliseconds });
         }
+
         let changes_workers = match input {
-            // Thousands come at once, and the next tick records them together.
+            // In a large cluster, thousands arrive at once, so the next tick records them together.
             Input::WorkerHello { .. } | Input::WorkerDetached { .. } => !self.leader.is_large(),
             Input::Tick | Input::WorkerMessage { message: WorkerMessage::Leaving { .. }, .. } => {
                 true
             }
             _ => false,
         };
+
         let decision = self.leader.decide(&self.records, now, input);
         if let Some(fault) = self.leader.misled() {
             return Err(fault.clone().into());
         }
         self.start_claims();
+
         let Decision { mut transaction, mut effects, reply, reason } = decision;
         let description_deletions: Vec<_> =
             effects.iter().filter_map(|effect| deletion_for(&self.records, effect)).collect();
         effects.extend(description_deletions);
+
         match (self.attempt.take(), &reply, &mut transaction) {
             (Some(attempt), Some(Err(refusal)), _) => {
                 attempt.refused(&self.records, &self.options.audit, refusal);
@@ -499,6 +514,7 @@ impl Term {
         if let Some(reason) = reason {
             self.log_reason(reason);
         }
+
         let has_written = transaction.is_some();
         if let Some(mut transaction) = transaction {
             transaction.writes.extend(effects.iter().filter_map(note_of));
@@ -509,19 +525,21 @@ impl Term {
         {
             self.commit(transaction, None)?;
         }
+
         if !effects.is_empty() {
             let version = self.records.applied();
             self.then(move |term| {
                 effects.into_iter().try_for_each(|effect| term.carry_out(effect, version))
             })?;
         }
+
         if changes_workers && let Some(transaction) = self.leader.call_roll(now) {
             self.commit(transaction, None)?;
         }
         Ok(Decided { has_written, reply })
     }
 
-    /// Logs the reason of a decision if it is not the same as before.
+    /// Logs a decision's reason, unless it repeats the previous one.
     fn log_reason(&mut self, reason: String) {
         if reason != self.last_reason {
             info!("{reason}");
@@ -529,7 +547,7 @@ impl Term {
         }
     }
 
-    /// Applies a transaction to the term's records and puts it into the log.
+    /// Applies a transaction to the term's records and proposes it to Raft.
     fn commit(
         &mut self,
         mut transaction: Transaction,
@@ -539,6 +557,7 @@ impl Term {
         let own = || format!("{}-{}", self.epoch, self.transactions);
         transaction.request_id = request_id.unwrap_or_else(own);
         tie(&self.records, &mut transaction);
+
         let index = self.records.applied() + 1;
         committed(self.records.apply(index, &transaction))?;
         let applied = self.options.raft.begin(&transaction)?;
@@ -557,12 +576,13 @@ impl Term {
 }
 
 struct Decided {
-    /// Something is to be committed.
+    /// Whether the decision produced a transaction.
     has_written: bool,
     reply: Option<Result<RecordKey, coordinator_core::Refusal>>,
 }
 
-/// The leader is the only writer: a conflict is a bug, or another leader has written.
+/// Ends the term on a conflict. The leader is the only writer, so a conflict means a bug or another
+/// leader.
 fn committed(outcome: Outcome) -> Result<(), TermEnded> {
     match outcome {
         Outcome::Committed => Ok(()),

@@ -1,4 +1,5 @@
-//! The newest events of every job, for clients that follow it. They are kept while this coordinator leads.
+//! Buffers each job's recent events in a *feed*, for clients that follow the job. Feeds last for
+//! one leader term.
 //!
 //! Older events may be missing. Status events always come from committed records.
 
@@ -10,23 +11,22 @@ use api::lock;
 use api::protocol::events::JobEvent;
 use tokio::sync::watch;
 
-/// Largest number of step events per job.
 const STEPS_MAX: usize = 512;
-/// Largest number of other events per job.
 const OTHERS_MAX: usize = 256;
-/// Largest number of moments in all status events of a job. Each of them repeats the whole history.
+/// Limits the history entries across a job's status events, since every status event repeats the
+/// whole history.
 const MOMENTS_MAX: usize = 4096;
-/// Largest number of jobs with events. Those without new events for the longest time are dropped first.
+/// The least recently used feeds are evicted first.
 const FEEDS_MAX: usize = 1024;
-/// The same for jobs that have ended. Their events are for a client that begins to follow a moment too late.
+/// Feeds of ended jobs are kept only for clients that start following slightly too late.
 const ENDED_MAX: usize = 64;
-/// Largest number of events that are copied at once under the lock.
+/// Limits how many events are copied while the lock is held.
 const BATCH_MAX: usize = 128;
 
 /// One event of a job.
 #[derive(Clone, Debug)]
 pub(crate) struct FeedEntry {
-    /// Its number, from 0.
+    /// The event's position in the feed, counted from 0.
     index: u64,
     /// The version of the record, for status events.
     pub(crate) version: Option<u64>,
@@ -57,23 +57,25 @@ impl Feed {
                 stays
             });
         }
+
         let is_step = matches!(event, JobEvent::Step(_));
         let max = if is_step { STEPS_MAX } else { OTHERS_MAX };
         let mut same = (0..).zip(&self.events).filter_map(|(place, entry)| {
             (matches!(*entry.event, JobEvent::Step(_)) == is_step).then_some(place)
         });
-        // The first one is the oldest.
+        // If this kind of event is at its limit, drop the oldest one.
         if let Some(oldest) = same.next()
             && same.count() + 1 == max
         {
             self.events.remove(oldest);
         }
+
         self.events.push_back(FeedEntry { index: self.next, version, event: Arc::new(event) });
         self.next += 1;
         self.changed.send_replace(self.next);
     }
 
-    /// Up to [`BATCH_MAX`] events from number `cursor` on.
+    /// Returns up to [`MAX_BATCH_SIZE`] events, starting at index `cursor`.
     fn read(&self, cursor: u64) -> Vec<FeedEntry> {
         let from = self.events.partition_point(|entry| entry.index < cursor);
         self.events.range(from..).take(BATCH_MAX).cloned().collect()
@@ -83,7 +85,7 @@ impl Feed {
 /// The feeds of all jobs.
 #[derive(Default)]
 pub(crate) struct Feeds {
-    /// The state is always valid, also after a panic.
+    /// Stays valid even if a thread panics while holding the lock.
     state: Mutex<State>,
 }
 
@@ -100,12 +102,13 @@ impl State {
             self.make_room(ENDED_MAX, |feed| feed.has_ended);
             self.make_room(FEEDS_MAX, |_| true);
         }
+
         let feed = self.feeds.entry(job.clone()).or_default();
         feed.touched = self.clock;
         feed
     }
 
-    /// Drops the oldest feeds of a sort that nobody reads, until there are fewer than `max` of it.
+    /// Evicts the oldest matching feeds that have no reader, until fewer than `limit` feeds match.
     fn make_room(&mut self, max: usize, is_of_sort: fn(&Feed) -> bool) {
         let count = self.feeds.values().filter(|feed| is_of_sort(feed)).count();
         for _ in max..=count {
@@ -119,19 +122,19 @@ impl State {
 }
 
 impl Feeds {
-    /// Adds an event; `version` is that of the record of a status event.
+    /// Adds an event. For status events, `version` is the version of the job's record.
     pub(crate) fn publish(&self, job: &Name, event: JobEvent, version: Option<u64>) {
         lock(&self.state).feed(job).push(event, version);
     }
 
-    /// A reader that starts with the oldest event.
+    /// Returns a reader that starts at the oldest buffered event.
     pub(crate) fn subscribe(self: &Arc<Self>, job: &Name) -> FeedReader {
         let changed = lock(&self.state).feed(job).changed.subscribe();
         FeedReader { feeds: Arc::clone(self), job: job.clone(), cursor: 0, changed }
     }
 }
 
-/// The position of a client in the events of a job.
+/// A client's position in a job's feed.
 pub(crate) struct FeedReader {
     feeds: Arc<Feeds>,
     job: Name,
@@ -140,7 +143,8 @@ pub(crate) struct FeedReader {
 }
 
 impl FeedReader {
-    /// The next events; empty if there are none yet. A slow reader misses events that were dropped.
+    /// Returns the next events, if any, without waiting. A slow reader misses events that were
+    /// dropped.
     pub(crate) fn read(&mut self) -> Vec<FeedEntry> {
         self.changed.mark_unchanged();
         let batch = lock(&self.feeds.state).feeds.get(&self.job).map(|feed| feed.read(self.cursor));
@@ -205,11 +209,13 @@ mod tests {
                 feeds.publish(&job, note, None);
             }
         }
+
         let mut reader = feeds.subscribe(&job);
         let seen = drain(&mut reader);
         assert_eq!(seen.len(), STEPS_MAX + 2);
         assert_eq!(seen[..2], ["note 10".to_owned(), "s89".to_owned()]);
         assert_eq!(seen[seen.len() - 11..][..2], ["note 590".to_owned(), "s591".to_owned()]);
+
         feeds.publish(&job, step(601), None);
         assert_eq!(drain(&mut reader), ["s601"]);
     }
@@ -222,6 +228,7 @@ mod tests {
         for number in 1..=FEEDS_MAX + 10 {
             feeds.publish(&name(number), step(1), None);
         }
+
         let state = lock(&feeds.state);
         assert_eq!(state.feeds.len(), FEEDS_MAX);
         assert!(state.feeds.contains_key(&watched.job), "a watched feed was dropped");
@@ -238,10 +245,12 @@ mod tests {
             text: String::new(),
         };
         let status = JobStatus { history: vec![moment; 512], ..JobStatus::default() };
+
         feeds.publish(&job, step(1), None);
         for version in 0..20 {
             feeds.publish(&job, JobEvent::Status(Box::new(status.clone())), Some(version));
         }
+
         let kept = feeds.subscribe(&job).read().into_iter().map(|entry| entry.version);
         assert!(kept.eq([None].into_iter().chain((12..20).map(Some))));
     }
@@ -252,13 +261,15 @@ mod tests {
         let name = |n: usize| format!("job-{n}").parse::<Name>().expect("a name");
         let status =
             |phase| JobEvent::Status(Box::new(JobStatus { phase, ..JobStatus::default() }));
-        // The first is resumed, and the second is still read.
+
+        // Job 0 is resumed, and job 1 still has a reader.
         feeds.publish(&name(0), status(Phase::Failed), None);
         feeds.publish(&name(0), status(Phase::Queued), None);
         let _reader = feeds.subscribe(&name(1));
         for number in 1..=3 * ENDED_MAX {
             feeds.publish(&name(number), status(Phase::Succeeded), None);
         }
+
         let state = lock(&feeds.state);
         assert_eq!(state.feeds.len(), 1 + ENDED_MAX);
         let kept = [0, 1, 2, 3 * ENDED_MAX].map(|number| state.feeds.contains_key(&name(number)));

@@ -1,7 +1,8 @@
-//! Reads the selected lines that the tasks of a job have printed so far, by generation and then by time.
+//! Replays the log lines that a job's tasks have printed so far and that match a request, ordered
+//! by generation and then by time.
 //!
-//! The tail is found by reading backward, frame by frame, and then read forward like any other range. So it needs no
-//! more memory if it is long.
+//! For a tail request, the start is found by reading backward one compressed frame at a time. The
+//! lines are then read forward like any other range, so a long tail needs no extra memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -18,13 +19,12 @@ use crate::logs::WindowLine;
 use crate::logs::selection::{Positions, Selection};
 use crate::logs::task_lines::TaskLines;
 
-/// Number of tasks that are opened at the same time.
 const OPENED_AT_ONCE: usize = 16;
 
-/// Receives the lines. It is closed when the client leaves.
+/// The channel to the client, which closes when the client disconnects.
 pub(crate) type LineSink = mpsc::Sender<Result<pb::LogLine, Status>>;
 
-/// A line in the format for clients.
+/// Converts a line to its protobuf form.
 pub(crate) fn to_wire(generation: Generation, rank: Rank, line: LogLine) -> pb::LogLine {
     let stream = match line.stream {
         LogStream::Stdout => "stdout",
@@ -42,7 +42,7 @@ pub(crate) fn to_wire(generation: Generation, rank: Rank, line: LogLine) -> pb::
     }
 }
 
-/// The tasks of a job.
+/// A job's log up to the present.
 pub(crate) struct History {
     pub(crate) job: Name,
     pub(crate) ranks: u32,
@@ -53,7 +53,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Sends the lines to `sink`. Returns the number of the next line of each task; nothing if the client has left.
+    /// Sends the selected lines to `sink`. Returns each task's next sequence number, or `None` if
+    /// the client has disconnected.
     pub(crate) async fn replay(
         self,
         store: &Store,
@@ -64,7 +65,8 @@ impl History {
         for entry in self.window {
             window.entry((entry.generation, entry.rank)).or_default().push(entry.line);
         }
-        let newest = window.keys().map(|task| task.0).fold(self.generation, Generation::max);
+
+        let newest = window.keys().map(|(generation, _)| *generation).fold(self.generation, Generation::max);
         let ranks = selection.rank.map_or(0..self.ranks, |rank| rank.0..rank.0.saturating_add(1));
         let (mut tasks, mut positions) = (Vec::new(), Positions::new());
         for generation in selection.generations(newest) {
@@ -83,6 +85,7 @@ impl History {
                 send(&mut std::mem::take(&mut tasks), selection, sink, &mut positions).await?;
             }
         }
+
         if let Some(count) = selection.tail {
             seek_tail(&mut tasks, selection, count).await;
             let start = |task: &TaskLines| pb::LogPosition {
@@ -93,6 +96,7 @@ impl History {
             let starts = tasks.iter().map(start).filter(|start| start.sequence > 0).collect();
             sink.send(Ok(pb::LogLine { starts, ..Default::default() })).await.ok()?;
         }
+
         for tasks in tasks.chunk_by_mut(|a, b| selection.by_time || a.generation == b.generation) {
             send(tasks, selection, sink, &mut positions).await?;
         }
@@ -100,7 +104,7 @@ impl History {
     }
 }
 
-/// Sends the lines of several tasks by time, without changing the order within a task.
+/// Merges several tasks' lines by time and sends them, keeping the order within each task.
 async fn send(
     tasks: &mut [TaskLines],
     selection: &Selection,
@@ -116,19 +120,20 @@ async fn send(
                 Some(line) => drop(heads.insert((line.time_ms, index), line)),
                 None => {
                     positions.insert((task.generation, task.rank), task.left().start);
-                    // Frees its last file.
+                    // Release the task's buffered file.
                     task.seek(0..0);
                 }
             }
         }
+
         let Some(((_, index), line)) = heads.pop_first() else { return Some(()) };
         sink.send(Ok(to_wire(tasks[index].generation, tasks[index].rank, line))).await.ok()?;
         due.push(index);
     }
 }
 
-/// Moves each task to the beginning of its part of the newest `count` lines. Gaps do not count, and all that can hide
-/// such lines stay in the range.
+/// Moves each task to the start of its share of the newest `count` lines. Gaps are not counted, but
+/// any gap that could hide such a line stays in the range.
 async fn seek_tail(tasks: &mut [TaskLines], selection: &Selection, mut count: u64) {
     let mut readers: Vec<Backward<'_>> = tasks.iter_mut().map(Backward::new).collect();
     let mut heads = BTreeMap::new();
@@ -136,14 +141,16 @@ async fn seek_tail(tasks: &mut [TaskLines], selection: &Selection, mut count: u6
     loop {
         for index in due.drain(..) {
             let reader = &mut readers[index];
-            // Processes outlive their generation, so only the time says which line is newer. The lines of one rank are
-            // read in pages, though, and need the same order in both directions.
+            // Processes can outlive their generation, so normally only the time shows which line is
+            // newer. A single rank's lines are paginated, however, and need the same order in both
+            // directions.
             let generation =
                 selection.rank.filter(|_| !selection.by_time).map(|_| reader.task.generation);
             if let Some(mark) = reader.next(selection, count).await {
                 heads.insert((generation, mark.time_ms, index), mark);
             }
         }
+
         if count == 0 {
             break;
         }
@@ -151,6 +158,7 @@ async fn seek_tail(tasks: &mut [TaskLines], selection: &Selection, mut count: u6
         count -= u64::from(mark.is_selected);
         due.push(index);
     }
+
     for ((.., index), mark) in heads {
         readers[index].numbers.start = mark.sequence.saturating_add(1);
     }
@@ -166,11 +174,11 @@ struct Mark {
     is_selected: bool,
 }
 
-/// Reads the lines of a task, the newest first.
+/// Reads a task's lines from newest to oldest.
 struct Backward<'a> {
     task: &'a mut TaskLines,
     numbers: Range<u64>,
-    /// The lines from this number on have been read.
+    /// All lines from this sequence number on have been read.
     end: u64,
     marks: VecDeque<Mark>,
 }
@@ -181,8 +189,9 @@ impl<'a> Backward<'a> {
         Self { task, end: numbers.end, numbers, marks: VecDeque::new() }
     }
 
-    /// The next selected line, or the last line of a frame: its time ends the search in a task without such lines. At
-    /// most `count` more selected lines will be taken.
+    /// Returns the next selected line, going backward. Also returns the last line of each frame,
+    /// whose time lets the search stop in a task with no matches. `count` is the most selected
+    /// lines that the caller still needs.
     async fn next(&mut self, selection: &Selection, count: u64) -> Option<Mark> {
         while self.marks.is_empty() && self.end > self.numbers.start {
             let start = self.task.frame_before(self.end).await.max(self.numbers.start);
@@ -199,6 +208,7 @@ impl<'a> Backward<'a> {
                     self.marks.push_back(Mark { sequence, time_ms, is_selected });
                 }
             }
+
             self.task.seek(0..0);
             self.end = start;
         }

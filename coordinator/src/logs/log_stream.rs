@@ -1,4 +1,4 @@
-//! Sends the log lines of a job to a client. A client that follows it gets new lines until the job has ended.
+//! Streams a job's log lines to a client. In follow mode, new lines are sent until the job ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,15 @@ use crate::raft_node::RaftHandle;
 use crate::rpc::reply::find_any;
 use crate::rpc::status::leadership_lost;
 
-/// Largest number of lines that wait for a slow client.
+/// The number of lines buffered for a slow client.
 const LINES_MAX: usize = 64;
-/// After the end of a job, its workers may still send lines. The stream ends when there was none for this time.
+/// Workers may still send lines after a job ends, so the stream stays open until they are quiet for
+/// this long.
 const DRAIN_QUIET: Duration = Duration::from_millis(300);
-/// The stream ends at the latest this long after the end of the job.
+/// The stream closes no later than this after the job ends.
 const DRAIN_MAX: Duration = Duration::from_secs(3);
 
-/// The present state of the workload.
+/// The parts of a workload's status that log streaming needs.
 struct Workload {
     id: Name,
     generation: Generation,
@@ -37,18 +38,17 @@ struct Workload {
 }
 
 impl Workload {
-    /// The workload with this name or id.
     fn find(records: &Records, text: &str) -> Result<Self, Status> {
         let (_, found, _) = find_any(records, text)?;
         let status = found.status;
-        // The logs of spares are numbered after those of the ranks.
+        // Spare processes log under the numbers that follow the ranks.
         let ranks = status.ranks_most.saturating_add(status.spares_most);
         let ended = status.phase.is_terminal();
         Ok(Self { id: found.id, generation: status.generation, ranks, ended })
     }
 }
 
-/// What log lines are read from.
+/// The handles needed to read stored and recent log lines.
 #[derive(Clone)]
 pub(crate) struct LogSources {
     pub(crate) store: Store,
@@ -57,7 +57,7 @@ pub(crate) struct LogSources {
 }
 
 impl LogSources {
-    /// Starts to send the lines of a workload.
+    /// Starts streaming a workload's lines, and returns the receiver.
     pub(crate) fn open(
         self,
         leadership: &Leadership,
@@ -65,6 +65,7 @@ impl LogSources {
     ) -> Result<mpsc::Receiver<Result<pb::LogLine, Status>>, Status> {
         let workload = Workload::find(&self.raft.records(), &request.job)?;
         let selection = Selection::new(request)?;
+
         let (sink, lines) = mpsc::channel(LINES_MAX);
         tokio::spawn(self.stream(
             workload,
@@ -76,8 +77,8 @@ impl LogSources {
         Ok(lines)
     }
 
-    /// Sends the lines to `sink`. If the client follows them, it continues until the workload has ended, the client leaves, or
-    /// `over` is cancelled.
+    /// Sends the lines to `sink`. With `follow`, continues until the workload ends, the client
+    /// disconnects, or the term ends.
     async fn stream(
         self,
         workload: Workload,
@@ -89,12 +90,14 @@ impl LogSources {
         let (window, reader) = self.window.snapshot(&workload.id);
         let (job, generation) = (workload.id.clone(), workload.generation);
         let history = History { job, ranks: workload.ranks, generation, window };
+
         let reader_left = sink.clone();
         let positions = tokio::select! {
             positions = history.replay(&self.store, &selection, &sink) => positions,
             () = reader_left.closed() => return,
             () = over.cancelled() => return give_up(&sink).await,
         };
+
         if let Some(positions) = positions.filter(|_| follows) {
             let applied = self.raft.watch_applied();
             let Self { store, raft, .. } = self;
@@ -114,6 +117,7 @@ async fn give_up(sink: &LineSink) {
     let _ = sink.try_send(Err(leadership_lost()));
 }
 
+/// Sends new lines as they arrive, after the history has been replayed.
 struct Follower {
     workload: Workload,
     selection: Selection,
@@ -137,6 +141,7 @@ impl Follower {
                 }
                 continue;
             }
+
             if self.has_ended() && ended_at.is_none() {
                 ended_at = Some(Instant::now());
             }
@@ -150,13 +155,15 @@ impl Follower {
                 }
                 () = sleep_until(quiet_until.unwrap_or_else(Instant::now)), if ended_at.is_some() => return,
             }
+
             if ended_at.is_some_and(|at| at.elapsed() > DRAIN_MAX) {
                 return;
             }
         }
     }
 
-    /// Sends one line, and before it those that are only in the store. False if the client has left.
+    /// Sends a line, preceded by any missed lines from the store. Returns `false` if the client has
+    /// disconnected.
     async fn give(&mut self, entry: WindowLine, sink: &LineSink) -> bool {
         let WindowLine { generation, rank, line } = entry;
         let (numbers, after) =
@@ -165,11 +172,13 @@ impl Follower {
         if *next >= after.min(numbers.end) {
             return true;
         }
+
         let send = async |line| sink.send(Ok(to_wire(generation, rank, line))).await.is_ok();
         if line.sequence == *next && line.stream != LogStream::Gap {
             *next = after;
             return !self.selection.takes(&line, 0) || send(line).await;
         }
+
         let mut lines =
             TaskLines::open(&self.store, &self.workload.id, (generation, rank), vec![line]).await;
         lines.seek(*next..after.min(numbers.end));
@@ -178,6 +187,7 @@ impl Follower {
                 return false;
             }
         }
+
         *next = lines.left().start;
         true
     }

@@ -1,4 +1,5 @@
-//! Logs with gaps and damaged files. Every selection must agree with the whole log.
+//! Tests log queries against logs with gaps and damaged files. Every selection must be consistent
+//! with the full log.
 
 use api::config::StoreSection;
 use api::protocol::session::{LogLine, LogStream};
@@ -40,6 +41,7 @@ impl Log {
         let text: String = lines.iter().map(json).collect();
         let mut bytes = zstd::encode_all(text.as_bytes(), 1).expect("compresses");
         bytes[0] ^= u8::from(is_damaged);
+
         let key = keys::logs(&self.job, Generation(generation), Rank(rank));
         let folder = self.folder.path().join(key);
         std::fs::create_dir_all(&folder).expect("creates");
@@ -75,6 +77,7 @@ async fn stored_and_recent_lines_are_merged_and_gaps_are_reported() {
     log.store((1, 1), &[line(1, 21)], true);
     log.remember((1, 0), &[line(2, 30), line(3, 31), line(6, 34)]);
     log.remember((2, 0), &[line(0, 5)]);
+
     let seen = async |request| {
         let show = |pb::LogLine { generation, rank, sequence, stream, text, .. }| {
             let text = text.split(" missing").next().filter(|_| stream == "gap");
@@ -82,12 +85,14 @@ async fn stored_and_recent_lines_are_merged_and_gaps_are_reported() {
         };
         log.read(&request).await.into_iter().map(show).collect::<Vec<_>>().join("|")
     };
-    // The gap of the damaged file has no time, so it stands where it was found.
+
+    // The damaged file's gap has no timestamp, so it appears where it was found.
     assert_eq!(
         seen(pb::LogsRequest::default()).await,
         "g1 r0 0 |g1 r0 1 |g1 r1 0 |g1 r1 1 later lines are|g1 r0 2 |g1 r0 3 |g1 r0 5 2 lines are|\
          g1 r0 6 |g2 r0 0 "
     );
+
     let search = pb::LogsRequest { patterns: vec!["e 3".into()], ..Default::default() };
     assert_eq!(seen(search).await, "g1 r1 1 later lines are|g1 r0 3 |g1 r0 5 2 lines are");
     let early = pb::LogsRequest { until_ms: Some(12), ..Default::default() };
@@ -100,6 +105,7 @@ async fn a_range_reads_only_its_files() {
     for first in 0..64 {
         log.store((1, 0), &[line(first, 100 + first)], first == 5 || first == 50);
     }
+
     let all = pb::LogsRequest::default;
     let tail = pb::LogsRequest { tail: Some(3), ..all() };
     let numbers = pb::LogsRequest { first_line: 20, last_line: Some(22), ..all() };
@@ -121,16 +127,18 @@ async fn a_reader_gets_every_line_once_while_the_files_are_merged() {
             first + 3
         };
         let mut end = (0..14).fold(0, |first, _| upload(first));
-        // For half of the readers, the listing has missed some files.
+
+        // For even seeds, hide one file while the reader lists the folder.
         let folder = log.folder.path().join("jobs/a/logs/g1/r0");
         let (missed, aside) = (folder.join("000000000030.jsonl.zst"), folder.join("aside"));
-        let moves = [(&missed, &aside), (&aside, &missed)].map(|(from, to)| {
+        let [hide_file, restore_file] = [(&missed, &aside), (&aside, &missed)].map(|(from, to)| {
             move || (seed % 2 == 0).then(|| std::fs::rename(from, to).expect("moved"))
         });
-        moves[0]();
+        hide_file();
         let mut task =
             TaskLines::open(&log.store, &log.job, (Generation(1), Rank(0)), Vec::new()).await;
-        moves[1]();
+        restore_file();
+
         let wanted = 0..end;
         task.seek(wanted.clone());
         for number in wanted {
@@ -152,6 +160,7 @@ async fn ranges_are_found_within_a_merged_file() {
         log.store((1, 0), &Vec::from_iter((first..first + 10).map(long)), false);
     }
     log.merge((1, 0), true).await;
+
     let all = pb::LogsRequest::default;
     for (request, expected) in [
         (pb::LogsRequest { tail: Some(45), ..all() }, 55..100),
@@ -168,7 +177,7 @@ fn sometimes(random: &mut Random, bound: u64) -> Option<u64> {
     (random.below(3) == 0).then(|| random.below(bound))
 }
 
-/// A log, and all lines that were printed.
+/// Returns a random log and every line that was printed, including lost ones.
 fn random_log(random: &mut Random) -> (Log, Vec<(Task, LogLine)>) {
     let (mut log, mut printed) = (Log::new(), Vec::new());
     for task in [(1, 0), (1, 1), (2, 0), (2, 1)] {
@@ -178,12 +187,13 @@ fn random_log(random: &mut Random) -> (Log, Vec<(Task, LogLine)>) {
             time_ms += random.below(3);
             lines.push(line(sequence, time_ms));
         }
+
         let mut start = 0;
         while start < lines.len() {
             let end = lines.len().min(start + 1 + random.below(6) as usize);
             let note = LogLine { stream: LogStream::Gap, ..lines[end - 1].clone() };
             match random.below(12) {
-                // Nobody can know of lines that were lost at the end.
+                // Lose these lines, unless they are the last ones: that loss would be undetectable.
                 0 if end < lines.len() => {}
                 1 => log.store(task, &[note], false),
                 2 => log.store(task, &lines[start..end], true),
@@ -197,13 +207,14 @@ fn random_log(random: &mut Random) -> (Log, Vec<(Task, LogLine)>) {
             }
             start = end;
         }
+
         printed.extend(lines.into_iter().map(|line| (task, line)));
     }
     (log, printed)
 }
 
 fn random_request(random: &mut Random) -> pb::LogsRequest {
-    let digit = |digit| format!("{digit}$");
+    let suffix_pattern = |digit| format!("{digit}$");
     pb::LogsRequest {
         rank: sometimes(random, 2).map(|rank| rank as u32),
         generation: sometimes(random, 3).unwrap_or(0),
@@ -214,19 +225,21 @@ fn random_request(random: &mut Random) -> pb::LogsRequest {
         last_line: sometimes(random, 45),
         since_ms: sometimes(random, 40).unwrap_or(0),
         until_ms: sometimes(random, 70),
-        patterns: sometimes(random, 10).map(digit).into_iter().collect(),
-        excluded: sometimes(random, 10).map(digit).into_iter().collect(),
+        patterns: sometimes(random, 10).map(suffix_pattern).into_iter().collect(),
+        excluded: sometimes(random, 10).map(suffix_pattern).into_iter().collect(),
         tail: sometimes(random, 15),
         ..Default::default()
     }
 }
 
-/// What a request means, without the tail.
+/// A reference implementation of the request's filters, ignoring `tail`.
 fn selects(request: &pb::LogsRequest, task: Task, sequence: u64, time_ms: u64) -> bool {
     let ends = |digit: &String| *digit == format!("{}$", sequence % 10);
-    request.rank.is_none_or(|rank| rank == task.1)
-        && (task.0, sequence) >= (request.generation.max(1), request.sequence)
-        && request.end_generation.is_none_or(|end| (task.0, sequence) < (end, request.end_sequence))
+    let (generation, rank) = task;
+
+    request.rank.is_none_or(|requested_rank| requested_rank == rank)
+        && (generation, sequence) >= (request.generation.max(1), request.sequence)
+        && request.end_generation.is_none_or(|end| (generation, sequence) < (end, request.end_sequence))
         && (request.first_line..=request.last_line.unwrap_or(u64::MAX)).contains(&sequence)
         && (request.since_ms..request.until_ms.unwrap_or(u64::MAX)).contains(&time_ms)
         && request.patterns.iter().all(ends)
@@ -242,22 +255,25 @@ async fn every_selection_agrees_with_the_whole_log() {
         let (log, printed) = random_log(&mut random);
         let mut whole = log.read(&pb::LogsRequest::default()).await;
         whole.retain(|line| !is_gap(line));
+
         for round in 0..20 {
             if round == 10 {
                 for task in [(1, 0), (1, 1), (2, 0), (2, 1)] {
                     log.merge(task, true).await;
                 }
             }
+
             let request = random_request(&mut random);
             let age = |task: Task, sequence: u64, time_ms: u64| {
                 (request.rank.map(|_| task.0), time_ms, task, sequence)
             };
             let age_of = |line: &pb::LogLine| age(task_of(line), line.sequence, line.time_ms);
+
             let mut expected = whole.clone();
             expected.retain(|line| selects(&request, task_of(line), line.sequence, line.time_ms));
             let mut ages: Vec<_> = expected.iter().map(age_of).collect();
             ages.sort_unstable();
-            // The oldest line of the tail, if there are enough lines.
+            // The index of the tail's oldest line, if there are enough lines.
             let skipped = request.tail.and_then(|tail| ages.len().checked_sub(tail as usize));
             let is_in_tail = |age| skipped.is_none_or(|at| ages.get(at).is_some_and(|a| age >= *a));
             expected.retain(|line| is_in_tail(age_of(line)));
@@ -276,8 +292,8 @@ async fn every_selection_agrees_with_the_whole_log() {
             // A lost line that would have been selected has a gap between its kept neighbours.
             for (task, line) in &printed {
                 let kept = || whole.iter().filter(|l| task_of(l) == *task).map(|l| l.sequence);
-                let after = kept().find(|kept| *kept >= line.sequence).unwrap_or(u64::MAX);
-                let before = kept().rfind(|kept| *kept < line.sequence).map_or(0, |at| at + 1);
+                let after = kept().find(|sequence| *sequence >= line.sequence).unwrap_or(u64::MAX);
+                let before = kept().rfind(|sequence| *sequence < line.sequence).map_or(0, |sequence| sequence + 1);
                 let is_missed = after != line.sequence
                     && selects(&request, *task, line.sequence, line.time_ms)
                     && is_in_tail(age(*task, line.sequence, line.time_ms));
@@ -299,12 +315,14 @@ async fn pages_from_the_end_have_every_line_once_and_by_time() {
         let mut whole = log.read(&all).await;
         whole.retain(is_line);
         assert!(whole.is_sorted_by_key(|line| line.time_ms), "{seed}");
+
         let (mut ends, mut found) = (Vec::new(), Vec::new());
         while found.is_empty() || !ends.is_empty() {
             let mut page = log.read(&pb::LogsRequest { ends, tail: Some(7), ..all.clone() }).await;
             ends = page.remove(0).starts;
             found.splice(..0, page);
         }
+
         found.retain(is_line);
         assert_eq!(found, whole, "{seed}");
     }

@@ -1,4 +1,4 @@
-//! Which lines of a log a client has asked for.
+//! Turns a client's log request into a filter on log lines.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,20 +8,17 @@ use api::{Generation, Rank, pb};
 use regex::{Regex, RegexBuilder};
 use tonic::Status;
 
-/// Most bytes of all patterns of a request.
 const PATTERN_BYTES_MAX: usize = 4 << 10;
-/// Most patterns of a request.
 const PATTERNS_MAX: usize = 64;
-/// Most bytes of a compiled pattern.
 const COMPILED_BYTES_MAX: usize = 4 << 20;
 
 /// A line number for each task.
 pub(crate) type Positions = BTreeMap<(Generation, Rank), u64>;
 
-/// A request that has been checked.
+/// A validated log request.
 pub(crate) struct Selection {
     pub(crate) rank: Option<Rank>,
-    /// Generations, each with the number of a line in it.
+    /// The requested range, as `(generation, sequence number)` pairs.
     span: Range<(u64, u64)>,
     numbers: Range<u64>,
     starts: Positions,
@@ -29,7 +26,7 @@ pub(crate) struct Selection {
     pub(crate) by_time: bool,
     matches_plain: bool,
     pub(crate) times: Range<u64>,
-    /// Each with whether a line must match it, or must not.
+    /// Each pattern, with `true` if a line must match it and `false` if it must not.
     patterns: Vec<(Regex, bool)>,
     pub(crate) tail: Option<u64>,
 }
@@ -47,10 +44,12 @@ impl Selection {
                 api::count(count, "pattern")
             )));
         }
+
         let patterns = texts.map(|(text, must_match)| Ok((compile(text)?, must_match)));
         let start =
             |at: &pb::LogPosition| ((Generation(at.generation), Rank(at.rank)), at.sequence);
         let end = (request.end_generation.unwrap_or(u64::MAX), request.end_sequence);
+
         Ok(Self {
             rank: request.rank.map(Rank),
             span: (request.generation.max(1), request.sequence)..end,
@@ -65,21 +64,23 @@ impl Selection {
         })
     }
 
-    /// The generations up to `newest` that can have selected lines.
+    /// Returns the generations up to `newest` that can contain selected lines.
     pub(crate) fn generations(&self, newest: Generation) -> impl Iterator<Item = Generation> {
         (self.span.start.0..=self.span.end.0.min(newest.0)).map(Generation)
     }
 
-    /// The numbers that the selected lines of a task can have.
+    /// Returns the range of sequence numbers selected for a task.
     pub(crate) fn numbers(&self, generation: Generation, rank: Rank) -> Range<u64> {
         if self.rank.is_some_and(|wanted| wanted != rank) {
             return 0..0;
         }
+
         let bound = |(other, number): (u64, u64)| match generation.0.cmp(&other) {
             std::cmp::Ordering::Less => u64::MAX,
             std::cmp::Ordering::Equal => number,
             std::cmp::Ordering::Greater => 0,
         };
+
         let start = self.starts.get(&(generation, rank)).copied().unwrap_or(0);
         let unnamed = if self.ends.is_empty() { u64::MAX } else { 0 };
         let end = self.ends.get(&(generation, rank)).copied().unwrap_or(unnamed);
@@ -87,13 +88,14 @@ impl Selection {
             ..end.min(self.numbers.end).min(bound(self.span.end))
     }
 
-    /// Whether a line is selected, or a gap may hide selected lines. `before_ms` is the time of the line before it.
+    /// Returns whether a line is selected or, for a gap, whether it could hide selected lines.
     pub(crate) fn takes(&self, line: &LogLine, before_ms: u64) -> bool {
         if line.stream == LogStream::Gap {
-            // A gap has the time at which it ends, or 0 if that is not known.
+            // A gap's timestamp is its end time, or 0 if that is unknown.
             let is_earlier = (1..self.times.start).contains(&line.time_ms);
             return !is_earlier && before_ms < self.times.end;
         }
+
         let text = match self.matches_plain {
             true => api::terminal::plain(&line.text),
             false => line.text.as_str().into(),
@@ -105,7 +107,7 @@ impl Selection {
 
 fn compile(text: &str) -> Result<Regex, Status> {
     RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build().map_err(|error| {
-        // The lines before the last one only point to the place.
+        // The error's last line has the reason. The others only show its position.
         let error = error.to_string();
         let why = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
         let text =

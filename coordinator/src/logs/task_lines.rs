@@ -1,10 +1,12 @@
-//! Reads a range of the lines of one task: those that its worker has written to the object store, and the newest
-//! ones in memory.
+//! Reads a range of one task's log lines, from both the object store and the in-memory window.
 //!
-//! The lines are in order and without repetitions. Where lines are missing, there is a line of the stream "gap"
-//! that says how many, and has the number of the last one. Files are named by the number of their first line, and times
-//! do not decrease within a task. So a number is found by the names alone, and a time by bisection.
-//! One frame of a file is decompressed at a time. The worker merges files meanwhile, so they are listed again when one is missing.
+//! Lines come out in order and without duplicates. Missing lines are replaced by a *gap* line,
+//! which states how many are missing and carries the sequence number of the last one.
+//!
+//! Files are named after their first sequence number, and timestamps never decrease within a task.
+//! A sequence number can therefore be found from file names alone, and a time by binary search.
+//! Files are decompressed one frame at a time. The worker may merge files during a read, so the
+//! folder is listed again when a file is missing.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,21 +22,20 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::logs::selection::Selection;
 
-/// Most files that are fetched before their turn, so that a long read does not wait for each.
+/// Prefetching keeps a long read from waiting for each file in turn.
 const AHEAD_MAX: usize = 8;
 
-/// Longest time until a line is in the store. Workers need at most 5 s, unless the store is slow.
+/// How long to wait for a line to reach the store. Workers need at most 5 s, unless the store is
+/// slow.
 const STORE_WAIT: Duration = Duration::from_secs(10);
-/// Time between two looks for new files.
+/// How often to check for new files while waiting.
 const STORE_POLL: Duration = Duration::from_millis(250);
 
-/// Why lines are missing if nothing else is known.
 const NOT_KEPT: &str = "they were not saved";
 
-/// The frames of a file, on their way from the store.
+/// A background download of a file's frames.
 type Fetched = AbortOnDropHandle<Result<Vec<Frame>, Unread>>;
 
-/// Why a file was not read.
 struct Unread {
     why: String,
     is_gone: bool,
@@ -46,13 +47,13 @@ impl Unread {
     }
 }
 
-/// The lines of one task, and a position in them.
+/// A seekable reader for one task's log.
 pub(crate) struct TaskLines {
     pub(crate) generation: Generation,
     pub(crate) rank: Rank,
     store: Store,
     folder: String,
-    /// In ascending order.
+    /// The stored files, in ascending order.
     files: Vec<File>,
     /// The merged file that is being read backward.
     kept: Option<(File, Vec<Frame>)>,
@@ -64,26 +65,27 @@ pub(crate) struct TaskLines {
 
 #[derive(Default)]
 struct Cursor {
-    /// The numbers of the lines that are still to be read.
+    /// The sequence numbers that are still to be read.
     left: Range<u64>,
     /// The time of the last line that was read.
     time_ms: u64,
-    /// The index of the next file, and how many were read before it.
+    /// The index of the next file.
     file: usize,
     files_read: usize,
-    /// That file and those after it, on their way from the store.
+    /// Downloads of the next file and the ones after it.
     ahead: VecDeque<Fetched>,
-    /// What is left of the file before it, and of the frame before those.
+    /// The unread frames of the current file.
     frames: VecDeque<Frame>,
+    /// The unread lines of the current frame.
     stored: VecDeque<LogLine>,
     /// The index of the next line in the window.
     recent: usize,
-    /// Why stored lines could not be read, since the last gap.
+    /// The error from reading stored lines, if one occurred since the last gap.
     unreadable: Option<String>,
 }
 
 impl TaskLines {
-    /// Finds the files of a task. `window`: its lines in memory.
+    /// Lists a task's files and returns a reader. `window` holds the task's in-memory lines.
     pub(crate) async fn open(
         store: &Store,
         job: &Name,
@@ -91,30 +93,40 @@ impl TaskLines {
         window: Vec<LogLine>,
     ) -> Self {
         let (store, folder) = (store.clone(), keys::logs(job, generation, rank));
-        let (files, kept, unlisted, cursor) = Default::default();
-        let mut lines =
-            Self { generation, rank, store, folder, files, kept, unlisted, window, cursor };
+        let mut lines = Self {
+            generation,
+            rank,
+            store,
+            folder,
+            files: Vec::new(),
+            kept: None,
+            unlisted: None,
+            window,
+            cursor: Cursor::default(),
+        };
         lines.finds_files(u64::MAX).await;
         lines
     }
 
-    /// Lists the files again. If a new one can have lines that are still to be read, and begins before the line `end`, it
-    /// continues with the new list, and returns true.
+    /// Lists the files again. Switches to the new list and returns `true` if it has a new file that
+    /// starts before line `end` and could contain unread lines.
     async fn finds_files(&mut self, end: u64) -> bool {
         let listed = Listing::read(&self.store, &self.folder).await;
         self.unlisted = listed.as_ref().err().map(ToString::to_string);
         let Ok(Listing { files, .. }) = listed else { return false };
+
         let start = file_with(&files, self.cursor.left.start);
         let is_new = |file: &File| self.files.get(file_with(&self.files, file.first)) != Some(file);
         if !files[start..].iter().take_while(|file| file.first < end).any(is_new) {
             return false;
         }
+
         (self.files, self.cursor.file) = (files, start);
         self.cursor.ahead.clear();
         true
     }
 
-    /// Continues with the lines that have these numbers.
+    /// Restarts reading with this range of sequence numbers.
     pub(crate) fn seek(&mut self, numbers: Range<u64>) {
         self.cursor = Cursor {
             file: file_with(&self.files, numbers.start),
@@ -124,26 +136,27 @@ impl TaskLines {
         };
     }
 
-    /// The numbers of the lines that are still to be read.
+    /// Returns the sequence numbers that are still to be read.
     pub(crate) fn left(&self) -> Range<u64> {
         self.cursor.left.clone()
     }
 
-    /// The number of the first line of the frame in which the lines before `end` end.
+    /// Returns the first sequence number of the last frame that starts before line `end`.
     pub(crate) async fn frame_before(&mut self, end: u64) -> u64 {
         let file = self.files.get(file_with(&self.files, end.saturating_sub(1))).copied();
         let Some(file) = file.filter(|file| file.first < end) else { return 0 };
         if file.merged.is_none() {
             return file.first;
         }
-        // The reading that follows tells what is wrong with it.
+
+        // Ignore errors here, because the read that follows reports them.
         let Ok(Ok(frames)) = self.fetch(file).await else { return file.first };
         let first = frames.iter().map(|frame| frame.first).rfind(|first| *first < end);
         self.kept = Some((file, frames));
         first.unwrap_or(file.first)
     }
 
-    /// Leaves out the files that are entirely before or after these times.
+    /// Skips the files that lie entirely outside this time range.
     pub(crate) async fn narrow(&mut self, times: &Range<u64>) {
         let Range { mut start, mut end } = self.left();
         if times.start > 0 {
@@ -155,8 +168,8 @@ impl TaskLines {
         self.seek(start..end);
     }
 
-    /// The numbers of a line before this time, and of one that is not before it, both at the beginnings of files. If a
-    /// file cannot be read, the search goes on in the earlier ones or in the later ones.
+    /// Returns a range from a line before `time_ms` to a line at or after it, both at the start of
+    /// a file. At an unreadable file, `prefers_earlier` decides in which half the search continues.
     async fn bisect(&self, time_ms: u64, prefers_earlier: bool) -> Range<u64> {
         let (mut files, mut found) = (0..self.files.len(), 0..u64::MAX);
         while !files.is_empty() {
@@ -166,6 +179,7 @@ impl TaskLines {
                 Some(frame) => decode(frame, 2).await.unwrap_or_default(),
                 None => Vec::new(),
             };
+
             let first = lines.iter().find(|line| line.stream != LogStream::Gap);
             match first {
                 Some(line) if line.time_ms < time_ms => found.start = line.sequence,
@@ -180,10 +194,10 @@ impl TaskLines {
         found
     }
 
-    /// The next line that is selected.
+    /// Returns the next line that `selection` includes.
     pub(crate) async fn next(&mut self, selection: &Selection) -> Option<LogLine> {
         loop {
-            // A search can be slow.
+            // Yield to other tasks, because a search can take long.
             consume_budget().await;
             let before_ms = self.cursor.time_ms;
             let line = self.read().await?;
@@ -193,7 +207,7 @@ impl TaskLines {
         }
     }
 
-    /// The next line or gap.
+    /// Returns the next line or gap.
     pub(crate) async fn read(&mut self) -> Option<LogLine> {
         while !self.cursor.left.is_empty() {
             if self.cursor.stored.is_empty()
@@ -209,6 +223,7 @@ impl TaskLines {
                 self.read_file().await;
                 continue;
             }
+
             let next = self.cursor.left.start;
             let fronts = [self.cursor.stored.front(), self.window.get(self.cursor.recent)];
             let [stored, recent] = fronts.map(|line| line.map(|line| line.sequence));
@@ -219,13 +234,16 @@ impl TaskLines {
                 self.cursor.left.end = next;
                 return Some(gap(next, 0, format!("later lines are missing: {why}")));
             };
+
             let (sequence, time_ms, is_note) =
                 (line.sequence, line.time_ms, line.stream == LogStream::Gap);
             let follows_gap = sequence > next || (sequence == next && is_note);
             if follows_gap && stored.is_none() && self.finds_more(time_ms).await {
                 continue;
             }
-            // A note of the worker explains the gap, unless a file in it cannot be read.
+
+            // A gap line from the worker already explains the gap, unless an unreadable file is
+            // also involved.
             if sequence > next && (!is_note || self.cursor.unreadable.is_some()) {
                 let why = self.cursor.unreadable.take().or_else(|| self.unlisted.clone());
                 let (count, why) = (sequence - next, why.as_deref().unwrap_or(NOT_KEPT));
@@ -233,6 +251,7 @@ impl TaskLines {
                 self.cursor.left.start = sequence;
                 return Some(gap(sequence - 1, time_ms, format!("{count} {noun} missing: {why}")));
             }
+
             self.cursor.recent += usize::from(is_recent);
             let line = match is_recent {
                 true => self.window[self.cursor.recent - 1].clone(),
@@ -248,7 +267,8 @@ impl TaskLines {
         None
     }
 
-    /// Waits for the files with the lines before one of this time. False if there are none.
+    /// Waits for the upload of lines printed before `time_ms`. Returns `false` if no new file
+    /// appears.
     async fn finds_more(&mut self, time_ms: u64) -> bool {
         let age = Duration::from_millis(api::now_ms().saturating_sub(time_ms));
         let deadline = Instant::now() + STORE_WAIT.saturating_sub(age);
@@ -268,14 +288,17 @@ impl TaskLines {
         if file.first > next && self.finds_files(file.first).await {
             return;
         }
+
         let fetched = self.cursor.ahead.pop_front().unwrap_or_else(|| self.fetch(file));
-        // Only a read that has been long so far looks far ahead. Merged files are large.
+        // Prefetch more as the read goes on, but only one file at a time for merged files, which
+        // are large.
         let wanted = self.files.partition_point(|file| file.first < self.cursor.left.end);
         let most = if file.merged.is_some() { 1 } else { AHEAD_MAX };
         let end = wanted.min(index + 1 + self.cursor.files_read.min(most));
         for later in index + 1 + self.cursor.ahead.len()..end {
             self.cursor.ahead.push_back(self.fetch(self.files[later]));
         }
+
         self.cursor.file += 1;
         self.cursor.files_read += 1;
         match fetched.await.unwrap_or_else(|panic| Err(Unread::because(panic))) {
@@ -292,7 +315,7 @@ impl TaskLines {
         }
     }
 
-    /// Notes what is wrong with the file that is being read.
+    /// Records an error for the current file.
     fn note_unreadable(&mut self, why: &str) {
         let key = self.files[self.cursor.file - 1].key(&self.folder);
         self.cursor.unreadable = Some(format!("`{key}`: {why}"));
@@ -300,11 +323,16 @@ impl TaskLines {
 
     fn fetch(&self, file: File) -> Fetched {
         let (store, key) = (self.store.clone(), file.key(&self.folder));
-        let kept = self.kept.as_ref().filter(|kept| kept.0 == file).map(|kept| kept.1.clone());
+        let kept = self
+            .kept
+            .as_ref()
+            .filter(|(cached, _)| *cached == file)
+            .map(|(_, frames)| frames.clone());
         AbortOnDropHandle::new(tokio::spawn(async move {
             if let Some(frames) = kept {
                 return Ok(frames);
             }
+
             let bytes = store.get_bounded(&key, FILE_BYTES_MAX).await;
             let bytes = bytes.map_err(|error| Unread {
                 is_gone: error.is_not_found(),
@@ -316,15 +344,15 @@ impl TaskLines {
     }
 }
 
-/// The index of the file in which a line would be.
+/// Returns the index of the file that would contain this line.
 fn file_with(files: &[File], number: u64) -> usize {
     files.partition_point(|file| file.first <= number).saturating_sub(1)
 }
 
-/// The first `most` lines of a frame.
+/// Decodes up to `max_lines` lines from the start of a frame.
 async fn decode(frame: Frame, most: usize) -> Result<Vec<LogLine>, String> {
     let lines = tokio::task::spawn_blocking(move || frame.lines(most)).await;
-    lines.map_err(|error| error.to_string())?
+    lines.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
 fn gap(sequence: u64, time_ms: u64, text: String) -> LogLine {

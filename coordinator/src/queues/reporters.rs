@@ -1,4 +1,5 @@
-//! The leader's side of `reports.rs`: it passes the news on, and notices a coordinator that is silent.
+//! The leader's side of `reports.rs`: passes queue reports on to the queues, and detects
+//! coordinators that have stopped reporting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -12,7 +13,7 @@ use crate::raft_node::RaftHandle;
 /// A coordinator is silent after this time without a report.
 const SILENCE: Duration = Duration::from_secs(4);
 
-/// When the leader has last heard each coordinator.
+/// The time of each coordinator's last report.
 #[derive(Default)]
 pub(crate) struct Reporters(Mutex<BTreeMap<NodeId, Instant>>);
 

@@ -1,7 +1,9 @@
-//! Coordinators tell the leader in which queues they have stored requests, so that it need not poll the store.
+//! Reports to the leader which queues this coordinator has stored requests in, so that the leader
+//! need not poll the store.
 //!
-//! They report every second, also without news. While one of them is silent, the leader polls: that one may be cut off from it
-//! but not from the store, or be of an earlier release.
+//! Coordinators report every second, even without new requests. While any coordinator is silent,
+//! the leader falls back to polling: that coordinator may still reach the store, or may run an
+//! earlier release.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,18 +22,19 @@ use crate::leader::leadership::Leadership;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::status::leadership_lost;
 
-/// Longest and shortest time between two reports.
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(100);
-/// After this time, a report is sent again.
+/// An unacknowledged report is sent again after this time.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
-/// Reports until it is dropped.
+/// Sends reports until the future is dropped.
 pub(crate) async fn send(forwarder: Forwarder) {
     let mut news = News::subscribe();
-    // This coordinator may have been killed between an answer and its report.
+    // Start by reporting all queues (the empty folder name), since this coordinator may have been
+    // killed between accepting a request and reporting it.
     let (mut folders, mut sent) = (BTreeSet::from([String::new()]), Instant::now());
     let mut pause = INTERVAL;
+
     loop {
         while let Ok(received) = timeout_at(sent + pause, news.recv()).await {
             match received {
@@ -45,12 +48,14 @@ pub(crate) async fn send(forwarder: Forwarder) {
                 break;
             }
         }
+
         let has_queues = || {
             let records = forwarder.raft.records();
             !with_word::<IgnoredAny>(&records, KIND_ENDPOINT, ASYNCHRONOUS).is_empty()
         };
         let is_needed = forwarder.raft.members().has_peers()
             && (folders.iter().any(|folder| !folder.is_empty()) || has_queues());
+
         // After a failure, the folders stay for the next report.
         if is_needed && matches!(timeout(ANSWER_WAIT, tell(&forwarder, &folders)).await, Ok(Ok(())))
         {
@@ -67,7 +72,9 @@ async fn tell(forwarder: &Forwarder, folders: &BTreeSet<String>) -> Result<(), S
         command_json: serde_json::to_vec(&command).unwrap_or_default(),
         user: Some(String::new()),
     });
-    // A leader knows its own requests, and the next one lists them. But it may have been replaced without knowing it.
+
+    // A leader already knows its own requests, and its successor lists them. It only has to confirm
+    // that it still leads.
     let raft = forwarder.raft.clone();
     let here = move |_: Leadership, _: pb::ExecuteRequest| async move {
         raft.confirm().await.map(|()| pb::ExecuteReply::default()).map_err(|_| leadership_lost())

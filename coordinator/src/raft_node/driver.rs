@@ -1,8 +1,14 @@
-//! The Raft thread: gives messages, proposals and ticks to raft-rs, and does what raft-rs asks for.
+//! The Raft thread: feeds messages, proposals and ticks to raft-rs, and performs the I/O that
+//! raft-rs requests.
 //!
-//! Invariant: each `Ready` is handled in this order: send the messages that need not wait; write snapshot,
-//! entries and hard state in one transaction and sync it; apply committed entries; send the messages that
-//! had to wait for the disk; advance. A proposal is answered after its records and status are visible.
+//! Each `Ready` must be handled in this order:
+//! 1. Send the messages that need not wait for the disk.
+//! 2. Write the snapshot, entries and hard state in one transaction, and sync.
+//! 3. Apply the committed entries.
+//! 4. Send the remaining messages.
+//! 5. Advance.
+//!
+//! A proposal gets its reply only after the new records and status are visible.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -29,13 +35,13 @@ use super::storage::{Batch, LogStore, Position};
 use super::transport::Transport;
 use super::{entry, group};
 
-/// Largest number of inputs that are written to the disk together.
+/// The maximum number of inputs that share one disk write.
 const INPUTS_PER_TURN: usize = 256;
-/// Largest size of several proposals in one message.
+/// The size limit for combining several proposals into one message.
 const PROPOSED_BYTES_MAX: usize = 1 << 20;
-/// Size of the log from which a snapshot replaces its older half, even if it has few entries.
+/// At this size, the log's older half is replaced by a snapshot, even if it has few entries.
 const LOG_BYTES_MAX: u64 = 64 << 20;
-/// Smallest number of new entries for a snapshot because of the size of the log.
+/// A snapshot triggered by log size needs at least this many new entries.
 const SNAPSHOT_WORTH: u64 = 16;
 
 /// Why the node cannot continue.
@@ -53,23 +59,23 @@ pub(super) enum Fatal {
     /// A peer knows that this node is no longer a member.
     #[error("it was removed")]
     Removed,
-    /// The records say that its newest token was retired.
+    /// According to the records, this node's newest token was retired.
     #[error("{}", super::TOKEN_RETIRED)]
     RetiredToken,
-    /// A committed entry names members that cannot be read.
+    /// A committed entry contains an unreadable membership change.
     #[error("log entry {index} changes the members: run the version of `cluster` that wrote it")]
     MembershipChange { index: u64 },
     /// A snapshot cannot be read, although it was valid when it was received.
     #[error("snapshot at entry {index}: {cause}")]
     Snapshot { index: u64, cause: snapshot::SnapshotError },
-    /// This node had more entries before.
+    /// This node has lost log entries that it once acknowledged.
     #[error(
         "the leader knows that {node} had log entry {expected}, but its log ends with {found}: its \
          folder was lost or restored from an old copy. Its earlier votes may be missing, so it must not \
          be used with its old id"
     )]
     LostLog { node: NodeId, expected: u64, found: u64 },
-    /// A peer knows another folder of this node.
+    /// A peer knows this node under a different folder identity.
     #[error(
         "{message}: the folder of {node} was lost or replaced. Its earlier votes are missing, so it must \
          not be used with its old id. Restore the old folder"
@@ -83,13 +89,13 @@ struct Pending {
     proposal: Proposal,
 }
 
-/// The answer to a proposal. It is sent after the records are visible.
+/// A proposal's result, held back until the new records are visible.
 struct Answer {
     reply: oneshot::Sender<Result<Outcome, ProposeError>>,
     result: Result<Outcome, ProposeError>,
 }
 
-/// What a driver needs.
+/// The components from which a driver is built.
 pub(super) struct DriverParts {
     pub(super) options: RaftOptions,
     pub(super) raw: RawNode<LogStore>,
@@ -102,19 +108,21 @@ pub(super) struct DriverParts {
 pub(super) struct Driver {
     parts: DriverParts,
     applied: Position,
-    /// By log index.
+    /// Unapplied proposals by log index.
     pending: BTreeMap<u64, Pending>,
     answers: Vec<Answer>,
     probes: Probes,
     /// Records of a received snapshot that is not applied yet.
     received: Option<(Position, Records)>,
-    /// The entry at which a failed snapshot is tried again.
+    /// The log index at which a failed snapshot is retried.
     snapshot_retry: u64,
-    /// Whether the members have changed since the last snapshot, and since they were published.
+    /// Whether the members or signing keys have changed since the last snapshot.
     needs_snapshot: bool,
+    /// Whether the members have changed since they were last published.
     has_regrouped: bool,
-    /// The calls of `confirm` that raft-rs knows, and those that it has confirmed.
+    /// The number of the latest leadership check that was passed to raft-rs.
     asked: u64,
+    /// The number of the latest leadership check that raft-rs has confirmed.
     confirmed: u64,
     /// The version of the record from which the keys were last loaded.
     keys_version: u64,
@@ -139,7 +147,7 @@ impl Driver {
         }
     }
 
-    /// Returns whether the record of the keys has changed.
+    /// Reloads the signing keys if their record has changed, and returns whether it has.
     pub(super) fn load_keys(&mut self) -> Result<bool, Fatal> {
         let shared = &self.parts.shared;
         let records = shared.records.read().unwrap_or_else(PoisonError::into_inner);
@@ -148,6 +156,7 @@ impl Driver {
         if shared.keys.are_retired_by(&stored.json) {
             return Err(Fatal::RetiredToken);
         }
+
         self.keys_version = stored.version;
         if !shared.keys.load(&stored.json) {
             tracing::error!("{}", super::KEYS_LOCKED);
@@ -155,21 +164,23 @@ impl Driver {
         Ok(true)
     }
 
-    /// Runs until it is asked to stop.
+    /// Runs until a stop is requested.
     pub(super) fn run(mut self) -> Result<(), Fatal> {
-        // The log may have later members than the snapshot.
+        // The log may contain a newer membership than the snapshot.
         self.settle()?;
         if self.parts.raw.store().conf_state().voters == [self.parts.options.section.node.0] {
             // No other node can win, so there is no reason to wait for an election timeout.
             self.parts.raw.campaign()?;
             self.settle()?;
         }
+
         let interval = self.parts.options.section.heartbeat_interval.0;
         let mut next_tick = Instant::now() + interval;
         while !self.parts.shared.stopping.load(Ordering::Acquire) {
             self.take_inputs(next_tick.saturating_duration_since(Instant::now()))?;
             self.take_reports()?;
             self.take_requests();
+
             let now = Instant::now();
             if now >= next_tick {
                 self.fix_election_timeout();
@@ -182,11 +193,12 @@ impl Driver {
             }
             self.settle()?;
         }
+
         self.parts.raw.mut_store().flush()?;
         Ok(())
     }
 
-    /// Waits for an input for at most `patience`, and handles all inputs that are there.
+    /// Waits up to `timeout` for an input, then handles a batch of queued inputs.
     fn take_inputs(&mut self, patience: Duration) -> Result<(), Fatal> {
         // An error is always a timeout, because `shared` contains a sender.
         let mut next = self.parts.inputs.recv_timeout(patience).ok();
@@ -201,10 +213,11 @@ impl Driver {
             taken += 1;
             next = if taken < INPUTS_PER_TURN { self.parts.inputs.try_recv().ok() } else { None };
         }
+
         self.propose(proposals)
     }
 
-    /// Does what `confirm` and `hand_over` ask for.
+    /// Passes pending leadership checks and leadership transfers to raft-rs.
     fn take_requests(&mut self) {
         let DriverParts { raw, shared, .. } = &mut self.parts;
         shared.is_woken.store(false, Ordering::SeqCst);
@@ -213,6 +226,7 @@ impl Driver {
         if raw.raft.state != StateRole::Leader || self.applied.term != raw.raft.term {
             return;
         }
+
         if asked > self.asked {
             self.asked = asked;
             raw.read_index(asked.to_le_bytes().to_vec());
@@ -222,8 +236,9 @@ impl Driver {
         }
     }
 
-    /// A node that does not vote begins no election, so it would never be told. It ends only when a peer has stored its
-    /// removal: until then the others may need its vote.
+    /// Makes a non-voter ask its peers whether it was removed, since it starts no elections and
+    /// would otherwise never find out. The node stops only once a peer has stored the removal,
+    /// because until then the others may need its vote.
     fn ask_whether_removed(&mut self) {
         if self.parts.raw.raft.promotable() {
             return;
@@ -235,18 +250,21 @@ impl Driver {
         }
     }
 
-    /// Gives a message of a peer to raft-rs.
+    /// Passes a peer's message to raft-rs.
     fn step(&mut self, identity: u64, message: Message) -> Result<(), Fatal> {
         if !self.know_peer(message.from, identity)? {
             return Ok(());
         }
-        // Only a leader sends the first and gets the second. One without a majority soon steps down.
+
+        // Either message shows that the group has a working leader, because a leader without a
+        // majority soon steps down.
         if matches!(
             message.get_msg_type(),
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
         ) {
             *lock(&self.parts.shared.led) = Instant::now();
         }
+
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => self.check_log(&message)?,
             MessageType::MsgSnapshot => {
@@ -258,6 +276,7 @@ impl Driver {
             _ if self.probes.repeats(&self.parts.raw.raft, &message) => return Ok(()),
             _ => {}
         }
+
         match self.parts.raw.step(message) {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
@@ -265,8 +284,8 @@ impl Driver {
         }
     }
 
-    /// Stores the folder identity of a peer at its first message; false if it is not the stored one. The
-    /// service has checked this too, but it may have changed since.
+    /// Returns whether a peer's folder identity matches the stored one, and stores it on first
+    /// contact. The gRPC service checks this too, but the stored identity may have changed since.
     fn know_peer(&mut self, peer: u64, identity: u64) -> Result<bool, Fatal> {
         match self.parts.raw.store().peers().get(&peer) {
             Some(known) => Ok(*known == identity),
@@ -278,8 +297,9 @@ impl Driver {
         }
     }
 
-    /// The commit index of a heartbeat is never higher than what this node has confirmed. If it is, the
-    /// data on disk was lost, and raft-rs would panic.
+    /// Fails if a heartbeat commits entries that this node lacks. The leader only sends a commit
+    /// index that this node has acknowledged, so that means lost data, on which raft-rs would
+    /// panic.
     fn check_log(&self, message: &Message) -> Result<(), Fatal> {
         let raft = &self.parts.raw.raft;
         let found = raft.raft_log.last_index();
@@ -299,7 +319,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells raft-rs which messages were sent or lost.
+    /// Reports to raft-rs which messages were delivered or lost.
     fn take_reports(&mut self) -> Result<(), Fatal> {
         for (peer, outbox) in self.parts.transport.outboxes() {
             let reports = outbox.reports();
@@ -309,6 +329,7 @@ impl Driver {
             if let Some(message) = reports.folder_refused {
                 return Err(Fatal::LostFolder { node: self.parts.options.section.node, message });
             }
+
             if reports.unreachable {
                 self.parts.raw.report_unreachable(peer);
             }
@@ -321,8 +342,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Writes proposals to the log if this node is the leader, several at once. They are never forwarded to
-    /// another leader, because they were decided with the records of this node.
+    /// Appends proposals to the log in batches, if this node is the leader. Proposals are never
+    /// forwarded to another leader, because they are based on this node's records.
     fn propose(&mut self, mut proposals: Vec<Proposal>) -> Result<(), Fatal> {
         while !proposals.is_empty() {
             let raft = &self.parts.raw.raft;
@@ -345,17 +366,20 @@ impl Driver {
             entry::entry(std::mem::take(&mut proposal.data), proposal.regroups)
         };
         message.set_entries(batch.iter_mut().map(entry).collect::<Vec<_>>().into());
+
         let raw = &mut self.parts.raw;
         match raw.step(message) {
             Ok(()) => {}
             Err(raft::Error::ProposalDropped) => {
-                // Too many uncommitted proposals, because no majority answers. Nothing was written.
+                // Too many proposals are uncommitted, because no majority responds. Nothing was
+                // written.
                 let leader = known(raw.raft.leader_id);
                 self.answers.extend(batch.into_iter().map(|p| not_leader(p, leader)));
                 return Ok(());
             }
             Err(cause) => return Err(cause.into()),
         }
+
         let (term, last) = (raw.raft.term, raw.raft.raft_log.last_index());
         let first = last + 1 - batch.len() as u64;
         let pending = batch.into_iter().map(|proposal| Pending { term, proposal });
@@ -363,14 +387,16 @@ impl Driver {
         Ok(())
     }
 
-    /// Does everything that raft-rs asks for, then publishes the result.
+    /// Handles all pending raft-rs work, then publishes the resulting state.
     fn settle(&mut self) -> Result<(), Fatal> {
         while self.parts.raw.has_ready() {
             self.handle_ready()?;
         }
-        // raft-rs did not use the snapshot.
+
+        // Discard a received snapshot that raft-rs did not use.
         self.received = None;
-        // With a snapshot, the next start has the keys before it answers anybody.
+
+        // Snapshot new keys, so that after a restart they are loaded before any request is served.
         let is_newer = self.applied.index > self.parts.raw.store().snapshot_position().index;
         self.needs_snapshot |= self.load_keys()? && is_newer;
         self.compact()?;
@@ -381,7 +407,7 @@ impl Driver {
     fn handle_ready(&mut self) -> Result<(), Fatal> {
         let mut ready = self.parts.raw.ready();
         self.send(ready.take_messages());
-        // They are published after all committed entries are applied.
+        // Confirmations are published only after all committed entries are applied.
         for read in ready.take_read_states() {
             let ticket = <[u8; 8]>::try_from(read.request_ctx).map_or(0, u64::from_le_bytes);
             self.confirmed = self.confirmed.max(ticket);
@@ -419,7 +445,7 @@ impl Driver {
                     let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
                     outbox.push(Outgoing { bytes, is_snapshot });
                 }
-                // raft-rs repeats it.
+                // raft-rs resends the message.
                 Err(cause) => tracing::error!(%cause, "cannot encode a Raft message"),
             }
         }
@@ -433,6 +459,7 @@ impl Driver {
             _ => snapshot::unpack(snapshot.get_data())
                 .map_err(|cause| Fatal::Snapshot { index: position.index, cause })?,
         };
+
         *lock(&self.parts.shared.journal) = super::journal::Journal::after(records.applied());
         *self.records_mut() = Arc::new(records);
         (self.applied, self.has_regrouped) = (position, true);
@@ -449,6 +476,7 @@ impl Driver {
             let decoded = (!payload.is_empty()).then(|| Transaction::decode(payload));
             transactions.push(decoded.transpose().map_err(|cause| Fatal::Entry { index, cause })?);
         }
+
         let mut outcomes = Vec::with_capacity(entries.len());
         {
             let mut slot = self.records_mut();
@@ -462,6 +490,7 @@ impl Driver {
                 }
             }
         }
+
         self.applied = Position { index: last.index, term: last.term };
         for (entry, outcome) in entries.iter().zip(outcomes) {
             if entry.get_entry_type() != EntryType::EntryNormal
@@ -472,10 +501,11 @@ impl Driver {
                 group::adopt(&mut self.parts.raw, &members)?;
                 (self.needs_snapshot, self.has_regrouped) = (true, true);
             }
+
             let Some(pending) = self.pending.remove(&entry.index) else { continue };
             let result = match outcome {
                 Some(outcome) if entry.term == pending.term => Ok(outcome),
-                // An entry of another leader has replaced the proposal.
+                // Another leader's entry has replaced the proposal.
                 _ => Err(ProposeError::NotLeader { leader: known(self.parts.raw.raft.leader_id) }),
             };
             self.answers.push(Answer { reply: pending.proposal.reply, result });
@@ -487,8 +517,8 @@ impl Driver {
         self.parts.shared.records.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the older half of a long log by a snapshot. New members need one, too: raft-rs refuses a snapshot
-    /// that does not name its receiver.
+    /// Replaces the older half of a long log with a snapshot. A membership change also needs a new
+    /// snapshot, because raft-rs rejects one that does not list its receiver.
     fn compact(&mut self) -> Result<(), Fatal> {
         let store = self.parts.raw.store();
         let keep = self.parts.options.section.snapshot_entries / 2;
@@ -500,6 +530,7 @@ impl Driver {
         if !(long || heavy || self.needs_snapshot) || self.applied.index < self.snapshot_retry {
             return Ok(());
         }
+
         let records = Arc::clone(&self.records_mut());
         let data = match snapshot::pack(&records) {
             Ok(data) => data,
@@ -512,6 +543,7 @@ impl Driver {
             }
         };
         drop(records);
+
         let keep = if long || heavy { keep.min(in_log / 2) } else { in_log };
         let keep_from = self.applied.index - keep + 1;
         self.needs_snapshot = false;
@@ -520,7 +552,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Publishes the status and the applied index, then answers proposals.
+    /// Publishes the status and the applied index, then replies to proposals.
     fn publish(&mut self) {
         if std::mem::take(&mut self.has_regrouped) {
             let configured = &self.parts.options.section.members;
@@ -528,6 +560,7 @@ impl Driver {
             members.removed.iter().for_each(|peer| self.parts.transport.close(*peer));
             self.parts.shared.members.send_replace(members);
         }
+
         let raft = &self.parts.raw.raft;
         let leads = raft.state == StateRole::Leader;
         let is_current = known(raft.leader_id).is_some()
@@ -544,6 +577,7 @@ impl Driver {
             voters: self.parts.raw.store().conf_state().voters.len(),
         };
         self.end_pending(leads.then_some(raft.term));
+
         let shared = &self.parts.shared;
         shared.status.send_if_modified(|published| {
             let changed = *published != status;
@@ -559,14 +593,15 @@ impl Driver {
         {
             sender.send_if_modified(|it| std::mem::replace(it, new) != new);
         }
+
         for answer in self.answers.drain(..) {
             // The caller may have given up.
             let _ = answer.reply.send(answer.result);
         }
     }
 
-    /// Ends the proposals of an earlier term. The next leader may commit or replace them; this node cannot
-    /// know.
+    /// Fails the proposals from earlier terms. This node cannot know whether the next leader will
+    /// commit or replace them.
     fn end_pending(&mut self, leading_term: Option<u64>) {
         let over = |pending: &Pending| Some(pending.term) != leading_term;
         for (_, pending) in self.pending.extract_if(.., |_, pending| over(pending)) {
@@ -586,7 +621,7 @@ impl Driver {
     }
 }
 
-/// A number between `ticks` and twice `ticks`.
+/// Returns a pseudo-random timeout in `ticks..2 * ticks`.
 fn election_timeout(seed: u64, node: NodeId, term: u64, ticks: usize) -> usize {
     let draw = mix(mix(seed ^ mix(node.0)) ^ term);
     ticks + (draw % ticks as u64) as usize
@@ -609,7 +644,7 @@ fn not_leader(proposal: Proposal, leader: Option<NodeId>) -> Answer {
     Answer { reply: proposal.reply, result: Err(ProposeError::NotLeader { leader }) }
 }
 
-/// Number of proposals for the next message: as many as fit, but at least one.
+/// Returns how many proposals go into the next message: as many as fit, but at least one.
 fn batch_length(proposals: &[Proposal]) -> usize {
     let mut bytes = 0_usize;
     let fits = |proposal: &&Proposal| {
@@ -632,6 +667,7 @@ mod tests {
             assert!((1..=3).all(|node| (10..20).contains(&draw(node))), "term {term}");
             ties += usize::from(draw(1) == draw(2));
         }
+
         // One in ten, as for independent draws.
         assert!((50..150).contains(&ties), "{ties} ties in 1000 terms");
     }

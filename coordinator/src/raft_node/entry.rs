@@ -1,8 +1,8 @@
-//! How a transaction is put into an entry of Raft's log.
+//! Converts between encoded transactions and Raft log entries.
 
 use raft::eraftpb::{Entry, EntryType};
 
-/// The entry for an encoded transaction.
+/// Wraps an encoded transaction in a log entry.
 pub(super) fn entry(data: Vec<u8>, regroups: bool) -> Entry {
     let mut entry = Entry::default();
     if regroups {
@@ -14,7 +14,7 @@ pub(super) fn entry(data: Vec<u8>, regroups: bool) -> Entry {
     entry
 }
 
-/// The encoded transaction of an entry. That of each leader's first one is empty.
+/// Returns an entry's encoded transaction, which is empty for each leader's first entry.
 pub(super) fn payload(entry: &Entry) -> &[u8] {
     match entry.get_entry_type() {
         EntryType::EntryNormal => &entry.data,

@@ -1,8 +1,11 @@
-//! The folder of one Raft node: its lock, its database file and its owner.
+//! Opens a Raft node's data folder: takes its lock, creates or upgrades its database, and checks
+//! who owns it.
 //!
-//! Invariants: at most one process uses a folder; a database file is either complete or does not exist
-//! (it is created under another name and renamed); only the node and cluster that created a
-//! folder can use it, and only with the same members, until Raft changes them.
+//! Invariants:
+//! - At most one process uses a folder.
+//! - The database file is either complete or missing, because it is created under a temporary name.
+//! - Only the node and cluster that created a folder can use it, and only with the same members,
+//!   until Raft changes them.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::ErrorKind;
@@ -17,12 +20,12 @@ use redb::{Database, ReadableDatabase, TableDefinition};
 use super::options::RaftOptions;
 use super::upgrade;
 
-/// Single values, by name.
+/// Named metadata values.
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Log entries by index, in the encoding of raft-rs.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The data of the newest snapshot, under [`SNAPSHOT_ROW`]. It has its own table, because a value in
-/// [`META`] would be written again with every hard state.
+/// The newest snapshot's data, under [`SNAPSHOT_ROW`]. This is a separate table, because a value in
+/// [`META`] would be rewritten with every hard state.
 pub(super) const SNAPSHOT: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("snapshot");
 /// The folder identity of each known peer.
 pub(super) const PEERS: TableDefinition<'_, u64, u64> = TableDefinition::new("peers");
@@ -30,13 +33,13 @@ pub(super) const PEERS: TableDefinition<'_, u64, u64> = TableDefinition::new("pe
 /// The only key of [`SNAPSHOT`].
 pub(super) const SNAPSHOT_ROW: u8 = 0;
 
-/// Format of the tables and the records. [`upgrade`] knows the earlier ones.
+/// The format version of the tables and records. [`upgrade`] converts earlier versions.
 pub(super) const FORMAT: u64 = 4;
 pub(super) const KEY_FORMAT: &str = "format";
 const KEY_NODE: &str = "node";
 const KEY_CLUSTER: &str = "cluster_id";
 const KEY_IDENTITY: &str = "identity";
-/// Key in [`META`] of the first members. Later ones are with the snapshot.
+/// The [`META`] key of the initial members. Later memberships are stored with the snapshot.
 pub(super) const KEY_CONF_STATE: &str = "conf_state";
 
 const LOCK_FILE: &str = "lock";
@@ -52,14 +55,14 @@ pub enum FolderError {
     /// The file system returned an error.
     #[error("Raft folder: cannot {action} `{}`: {cause}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// The file or folder.
         path: PathBuf,
         /// Why it failed.
         cause: std::io::Error,
     },
-    /// Another process uses it.
+    /// Another process is using the folder.
     #[error(
         "Raft folder `{}` is in use by another process: stop that coordinator, or give this one \
          its own `cluster.dir`",
@@ -74,7 +77,7 @@ pub enum FolderError {
     Database {
         /// The folder.
         path: PathBuf,
-        /// The error of redb.
+        /// The underlying redb error.
         cause: Box<redb::Error>,
     },
     /// A record or a log entry cannot be read.
@@ -86,7 +89,7 @@ pub enum FolderError {
     Unreadable {
         /// The folder.
         path: PathBuf,
-        /// What cannot be read, and why.
+        /// The unreadable item and the reason.
         cause: String,
     },
     /// The folder of an earlier release could not be upgraded.
@@ -97,10 +100,10 @@ pub enum FolderError {
     Upgrade {
         /// The stored format.
         found: u64,
-        /// Why.
+        /// The underlying error.
         cause: Box<FolderError>,
     },
-    /// A newer release wrote it, or a version that was never released.
+    /// The folder was written by a newer release or an unreleased version.
     #[error(
         "Raft folder `{}` has format {found}, but this release reads formats 1, 3 and {FORMAT}; nothing was changed: \
          run the {} `cluster` that wrote it, or start with an empty `cluster.dir`",
@@ -121,27 +124,27 @@ pub enum FolderError {
     Foreign {
         /// The folder.
         path: PathBuf,
-        /// What differs.
+        /// The setting that differs.
         what: &'static str,
         /// The stored value.
         found: String,
         /// The configured value.
         expected: String,
-        /// What to do.
+        /// Advice on how to fix the mismatch.
         help: &'static str,
     },
-    /// There are no random numbers for a new folder's identity.
+    /// A random identity for a new folder could not be generated.
     #[error("cannot create an identity for Raft folder `{}`: {cause}", path.display())]
     Identity {
         /// The folder.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: api::random::RandomError,
     },
 }
 
 impl FolderError {
-    /// Whether it may succeed when there is more room on the disk.
+    /// Returns whether freeing disk space could fix the error.
     pub fn is_disk_full(&self) -> bool {
         let error = match self {
             Self::Upgrade { cause, .. } => return cause.is_disk_full(),
@@ -159,10 +162,10 @@ impl FolderError {
 /// An open Raft folder. No other process can use it until it is dropped.
 pub(super) struct Folder {
     path: PathBuf,
-    /// The log and everything that must agree with it.
+    /// The log and all state that must stay consistent with it.
     pub(super) database: Database,
-    /// A random number from the creation of the folder. Another number for the same node id means that
-    /// the old folder was lost.
+    /// A random number chosen when the folder was created. A different number for the same node id
+    /// means that the old folder was lost.
     pub(super) identity: u64,
     /// Holds the lock. It is the last field, so that it is dropped last.
     _lock: File,
@@ -174,6 +177,7 @@ impl Folder {
         let path = options.dir.clone();
         fs::create_dir_all(&path).map_err(io("create", &path))?;
         fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(io("protect", &path))?;
+
         let lock_path = path.join(LOCK_FILE);
         let mut opening = File::options();
         opening.read(true).write(true).create(true).truncate(false);
@@ -183,23 +187,25 @@ impl Folder {
             Err(TryLockError::WouldBlock) => return Err(FolderError::InUse { path }),
             Err(TryLockError::Error(cause)) => return Err(io("lock", &lock_path)(cause)),
         }
+
         let file = path.join(DATABASE_FILE);
         match file.try_exists().map_err(io("look for", &file))? {
             true => upgrade::prepare(&path, options)?,
             false => create(&path, options)?,
         }
+
         let database = open_database(&file).map_err(|cause| database_fault(&path, cause))?;
         let identity = check_identity(&database, &path, options)?;
         Ok(Self { path, database, identity, _lock: lock })
     }
 
-    /// Converts an error of the database.
+    /// Adds the folder's path to a database error.
     pub(super) fn fault(&self, cause: redb::Error) -> FolderError {
         database_fault(&self.path, cause)
     }
 }
 
-/// Converts an error of the file system.
+/// Returns a closure that adds the action and path to an I/O error.
 pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> FolderError {
     let path = path.to_owned();
     move |cause| FolderError::Io { action, path, cause }
@@ -207,14 +213,14 @@ pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Erro
 
 pub(super) fn database_fault(path: &Path, cause: redb::Error) -> FolderError {
     match cause {
-        // A process that does not use our lock file.
+        // The database was opened by a process that ignores our lock file.
         redb::Error::DatabaseAlreadyOpen => FolderError::InUse { path: path.to_owned() },
         cause => FolderError::Database { path: path.to_owned(), cause: Box::new(cause) },
     }
 }
 
-/// Checks every page of what it opens, so that a damaged file is an error now and not a panic later.
-/// The log is short, so this is fast.
+/// Returns a builder that verifies every page on open, so that a damaged file causes an error now
+/// rather than a panic later. The log is short, so this is fast.
 pub(super) fn builder() -> redb::Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
@@ -225,7 +231,7 @@ pub(super) fn open_database(file: &Path) -> Result<Database, redb::Error> {
     Ok(builder().create(file)?)
 }
 
-/// Makes the names in a folder durable.
+/// Syncs a folder's directory entries to disk.
 pub(super) fn sync_folder(folder: &Path) -> Result<(), FolderError> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
     File::open(folder).map_err(io("open", folder))?.sync_all().map_err(io("sync", folder))
@@ -235,11 +241,13 @@ pub(super) fn sync_folder(folder: &Path) -> Result<(), FolderError> {
 fn create(path: &Path, options: &RaftOptions) -> Result<(), FolderError> {
     let identity = api::random::random_u64()
         .map_err(|cause| FolderError::Identity { path: path.to_owned(), cause })?;
+
     let unfinished = path.join(UNFINISHED_FILE);
     if unfinished.try_exists().map_err(io("look for", &unfinished))? {
         fs::remove_file(&unfinished).map_err(io("remove", &unfinished))?;
     }
     write_identity(&unfinished, options, identity).map_err(|cause| database_fault(path, cause))?;
+
     let file = path.join(DATABASE_FILE);
     fs::rename(&unfinished, &file).map_err(io("rename", &unfinished))?;
     // Without this, the file and this node's votes could be lost in a power failure.
@@ -260,6 +268,7 @@ fn write_identity(file: &Path, options: &RaftOptions, identity: u64) -> Result<(
         meta.insert(KEY_CLUSTER, options.cluster_id.as_bytes())?;
         meta.insert(KEY_IDENTITY, identity.to_le_bytes().as_slice())?;
         meta.insert(KEY_CONF_STATE, members.as_slice())?;
+
         // Create the tables now, so that readers always find them.
         transaction.open_table(LOG)?;
         transaction.open_table(SNAPSHOT)?;
@@ -269,12 +278,12 @@ fn write_identity(file: &Path, options: &RaftOptions, identity: u64) -> Result<(
     Ok(())
 }
 
-/// The error about a damaged value.
+/// Returns the error for a damaged stored value.
 pub(super) fn damaged(key: &str, cause: &dyn std::fmt::Display) -> redb::Error {
     redb::Error::Corrupted(format!("stored `{key}` is damaged: {cause}"))
 }
 
-/// Reads a number, which must exist.
+/// Decodes a required little-endian number.
 pub(super) fn number(key: &str, value: Option<&[u8]>) -> Result<u64, redb::Error> {
     let value = value.ok_or_else(|| damaged(key, &"it is missing"))?;
     let bytes = value.try_into().map_err(|_| damaged(key, &"it is not a number"))?;
@@ -285,7 +294,8 @@ struct Stored {
     node: u64,
     cluster_id: String,
     identity: u64,
-    /// Absent if it has joined a group, or the members have changed.
+    /// The initial voters. `None` if the node joined an existing group, or the members have
+    /// changed.
     voters: Option<Vec<u64>>,
 }
 
@@ -295,13 +305,16 @@ fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
     let read = |key| -> Result<Option<Vec<u8>>, redb::Error> {
         Ok(meta.get(key)?.map(|value| value.value().to_vec()))
     };
+
     let cluster_id = read(KEY_CLUSTER)?.unwrap_or_default();
     let members = read(KEY_CONF_STATE)?.unwrap_or_default();
     let members = ConfState::parse_from_bytes(&members).map_err(|e| damaged(KEY_CONF_STATE, &e))?;
+
     let snapshot = SnapshotMetadata::parse_from_bytes(&read(KEY_SNAPSHOT)?.unwrap_or_default());
     let mut later = snapshot.map_err(|e| damaged(KEY_SNAPSHOT, &e))?.take_conf_state();
     later.voters.sort_unstable();
     let is_first = later.voters.is_empty() || later == members;
+
     Ok(Stored {
         node: number(KEY_NODE, read(KEY_NODE)?.as_deref())?,
         cluster_id: String::from_utf8(cluster_id).map_err(|e| damaged(KEY_CLUSTER, &e))?,
@@ -323,16 +336,19 @@ pub(super) fn check_identity(
         expected,
         help,
     };
+
     if stored.cluster_id != options.cluster_id {
         let help = "restore `cluster.id`, or give this coordinator an empty `cluster.dir`";
         let (found, expected) = (stored.cluster_id, options.cluster_id.clone());
         return Err(foreign("cluster", format!("`{found}`"), format!("`{expected}`"), help));
     }
+
     if stored.node != options.section.node.0 {
         let help = "restore `coordinator.node`, or give this coordinator its own `cluster.dir`";
         let (found, expected) = (NodeId(stored.node), options.section.node);
         return Err(foreign("node", found.to_string(), expected.to_string(), help));
     }
+
     if let Some(voters) =
         stored.voters.filter(|it| !options.section.join && *it != options.voters())
     {
@@ -341,10 +357,11 @@ pub(super) fn check_identity(
         let (found, expected) = (list(&voters), list(&options.voters()));
         return Err(foreign("members", found, expected, help));
     }
+
     Ok(stored.identity)
 }
 
-/// The nodes as text: `n1, n2, n3`.
+/// Formats node ids as `n1, n2, n3`.
 fn list(nodes: &[u64]) -> String {
     nodes.iter().map(|id| NodeId(*id).to_string()).collect::<Vec<_>>().join(", ")
 }

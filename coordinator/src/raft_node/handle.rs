@@ -1,5 +1,5 @@
-//! The handle of a Raft node, with which the coordinator writes and reads the log, and the state that it
-//! shares with the Raft thread.
+//! The handle through which the coordinator proposes transactions and reads records, and the state
+//! that it shares with the Raft thread.
 //!
 //! Invariant: the Raft thread never waits for a caller.
 
@@ -24,23 +24,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, wat
 
 use super::journal::{Journal, Written};
 
-/// Largest number of proposals that are not committed yet.
+/// The maximum number of uncommitted proposals.
 pub(crate) const PROPOSALS_MAX: usize = 256;
-/// Room for received messages, in units of [`MESSAGE_UNIT_BYTES`]: two messages of the largest size, or
-/// some thousand ordinary ones.
+/// The capacity for received messages, in units of [`MESSAGE_UNIT_BYTES`]. Fits two maximum-size
+/// messages, or a few thousand ordinary ones.
 pub(super) const MESSAGE_UNITS: u32 = 2 * 4160;
-/// Smallest size with which a message is counted.
+/// Message sizes are rounded up to a multiple of this.
 pub(super) const MESSAGE_UNIT_BYTES: usize = 16 << 10;
-/// Size of the channel into the Raft thread. Everything that the two limits above allow fits into it, so
-/// that sending never waits.
+/// The capacity of the channel to the Raft thread. Fits everything that the two limits above allow,
+/// so sending never blocks.
 pub(super) const INPUTS_MAX: usize = PROPOSALS_MAX + MESSAGE_UNITS as usize + 16;
 
-/// Longest time to stop. It takes at most one write to the disk.
+/// Stopping needs at most one disk write.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An input of the Raft thread.
+/// A message to the Raft thread.
 pub(super) enum Input {
-    /// A message of a peer, checked by [`super::service`].
+    /// A message from a peer, already validated by [`super::service`].
     Message {
         /// Identity of the sender's folder.
         identity: u64,
@@ -51,7 +51,7 @@ pub(super) enum Input {
     },
     /// A transaction to commit.
     Propose(Proposal),
-    /// Check `stopping`, `asked` and `successor`.
+    /// Makes the thread check `stopping`, `requested_check` and `successor`.
     Wake,
 }
 
@@ -62,7 +62,7 @@ pub(crate) type Applied = Result<Outcome, ProposeError>;
 pub(super) struct Proposal {
     /// The encoded transaction.
     pub(super) data: Vec<u8>,
-    /// Whether it changes the members.
+    /// Whether the transaction changes the group's membership.
     pub(super) regroups: bool,
     /// Receives the result.
     pub(super) reply: oneshot::Sender<Applied>,
@@ -87,10 +87,10 @@ pub enum ProposeError {
     /// This node has stopped. Proposals that were not committed yet may still commit.
     #[error("this coordinator has stopped")]
     Stopped,
-    /// Nothing was written.
+    /// The transaction exceeds the size limit. Nothing was written.
     #[error("the transaction has {found} bytes, expected at most {TRANSACTION_BYTES_MAX}")]
     TooLarge {
-        /// Its encoded size.
+        /// The encoded size in bytes.
         found: usize,
     },
 }
@@ -111,7 +111,8 @@ pub struct RaftStatus {
     /// Whether this node is the leader and its records are current, because it has applied an entry of
     /// its own term.
     pub is_leader: bool,
-    /// Whether its records have been current at some time since its start. Until then, they may be those of long ago.
+    /// Whether this node's records have been current at any time since it started. Until then, they
+    /// may be very stale.
     pub has_caught_up: bool,
     /// The last entry that is known to be on the disks of a majority.
     pub commit_index: u64,
@@ -132,7 +133,7 @@ pub enum StopReason {
     Removed,
     /// The node cannot continue, and the process must end with an error.
     Failed(String),
-    /// Its disk is full. The node can start again when there is room.
+    /// The disk is full. The node can restart once space is freed.
     DiskFull(String),
 }
 
@@ -148,12 +149,12 @@ impl fmt::Display for StopReason {
 
 /// The state that the handles, the service and the Raft thread share.
 pub(super) struct Shared {
-    /// The newest records. The thread locks them while it applies a batch, so that readers never see a
-    /// part of it. It only copies them if a reader still uses the previous ones.
+    /// The latest records. The Raft thread holds the write lock for a whole batch, so readers never
+    /// see a partial one. The records are copied only if a reader still holds the previous version.
     pub(super) records: RwLock<Arc<Records>>,
-    /// The newest writes. They are here before readers see them in the records.
+    /// The most recent writes, which are added here before they become visible in `records`.
     pub(super) journal: Mutex<Journal>,
-    /// Where readers find the records that have left Raft.
+    /// The records that were moved out of Raft.
     pub(super) archive: OnceLock<Arc<dyn Archive>>,
     /// See [`RaftHandle::watch_status`].
     pub(super) status: watch::Sender<RaftStatus>,
@@ -163,24 +164,25 @@ pub(super) struct Shared {
     pub(super) members: watch::Sender<Members>,
     /// See [`RaftHandle::keys`].
     pub(super) keys: SigningKeys,
-    /// When it last was or heard a leader, or else started.
+    /// When this node last led or heard from a leader. Initially the start time.
     pub(super) led: Mutex<Instant>,
     /// See [`RaftHandle::is_cut_off`].
     pub(super) cut_off_after: Option<Duration>,
     /// The members in cluster.toml.
     pub(super) configured: Vec<Member>,
-    /// The addresses that peers have named as their own.
+    /// The addresses that peers reported for themselves.
     pub(super) announced: Mutex<BTreeMap<NodeId, Address>>,
-    /// The number of calls of [`RaftHandle::confirm`], and how many of them a majority has confirmed.
+    /// The number of the latest [`RaftHandle::confirm_leadership`] call.
     pub(super) asked: AtomicU64,
+    /// The number of the latest call that a majority has confirmed.
     pub(super) confirmed: watch::Sender<u64>,
-    /// The node that is to lead; 0: none.
+    /// The node to transfer leadership to, or 0 for none.
     pub(super) successor: AtomicU64,
-    /// Whether the thread will look at these soon.
+    /// Whether a wake-up is already queued for the Raft thread.
     pub(super) is_woken: AtomicBool,
-    /// Asks the thread to end.
+    /// Set to make the Raft thread exit.
     pub(super) stopping: AtomicBool,
-    /// Why it was asked to stop, if that is a failure.
+    /// The reason for the stop request, if it is a failure.
     pub(super) failure: OnceLock<String>,
     /// Why the thread ended.
     pub(super) stopped: watch::Sender<Option<StopReason>>,
@@ -188,7 +190,7 @@ pub(super) struct Shared {
     pub(super) identities: Mutex<BTreeMap<u64, u64>>,
     /// The inputs of the Raft thread.
     pub(super) inputs: SyncSender<Input>,
-    /// Limits the proposals.
+    /// Limits the number of uncommitted proposals.
     pub(super) proposal_room: Arc<Semaphore>,
     /// Limits the size of received messages.
     pub(super) message_room: Arc<Semaphore>,
@@ -199,7 +201,8 @@ impl Shared {
         self.configured.iter().find(|it| it.node == node).map(|it| it.address.clone())
     }
 
-    /// Where a node is reached.
+    /// Returns a node's address from the membership, cluster.toml or its own announcement, in that
+    /// order.
     pub(super) fn address(&self, node: NodeId) -> Option<Address> {
         let seated = self.members.borrow().seat(node).map(|seat| seat.address.clone());
         seated
@@ -207,27 +210,28 @@ impl Shared {
             .or_else(|| lock(&self.announced).get(&node).cloned())
     }
 
-    /// One input for any number of callers, so that they take no room from others.
+    /// Wakes the Raft thread. Concurrent callers share one input, so that they cannot fill the
+    /// channel.
     fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) {
             self.send(Input::Wake);
         }
     }
 
-    /// Sends an input to the thread; false if it has ended. There is always room, because every sender
-    /// has a permit.
+    /// Sends an input to the Raft thread. Returns `false` if the thread has exited. The channel is
+    /// never full, because every sender holds a permit.
     pub(super) fn send(&self, input: Input) -> bool {
         self.inputs.try_send(input).is_ok()
     }
 
-    /// Waits for room for a message of `bytes`; `None` once the thread has ended.
+    /// Waits for capacity for a message of this size. Returns `None` once the thread has exited.
     pub(super) async fn message_room(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(MESSAGE_UNIT_BYTES)).unwrap_or(u32::MAX);
         let units = units.clamp(1, MESSAGE_UNITS);
         Arc::clone(&self.message_room).acquire_many_owned(units).await.ok()
     }
 
-    /// The known folder identity of a peer.
+    /// Returns a peer's stored folder identity.
     pub(super) fn peer_identity(&self, peer: NodeId) -> Option<u64> {
         lock(&self.identities).get(&peer.0).copied()
     }
@@ -237,12 +241,12 @@ impl Shared {
         let mut stopped = self.stopped.subscribe();
         match stopped.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or(StopReason::Requested),
-            // The sender is a field of self: it cannot be gone.
+            // Unreachable, because `self` owns the sender.
             Err(_) => StopReason::Requested,
         }
     }
 
-    /// Tells all callers that the thread has ended.
+    /// Notifies all callers that the Raft thread has exited.
     pub(super) fn finish(&self, reason: StopReason) {
         self.status.send_modify(|status| {
             status.is_leader = false;
@@ -308,6 +312,7 @@ impl RaftHandle {
         if data.len() > TRANSACTION_BYTES_MAX {
             return Err(ProposeError::TooLarge { found: data.len() });
         }
+
         let (reply, applied) = oneshot::channel();
         let regroups = transaction.writes.iter().any(|write| write.key().kind == KIND_MEMBERS);
         if !self.shared.send(Input::Propose(Proposal { data, regroups, reply, _room: room })) {
@@ -316,70 +321,77 @@ impl RaftHandle {
         Ok(applied)
     }
 
-    /// Waits until a majority has confirmed that this node still leads. Its records then have every change that was committed
-    /// before the call. Callers at the same time share one round of heartbeats.
+    /// Waits until a majority has confirmed that this node is still the leader. The records then
+    /// include every change committed before the call. Concurrent callers share one round of
+    /// heartbeats.
     ///
     /// # Errors
-    /// `NotLeader`. A leader without a majority steps down within two election timeouts.
+    /// Returns `NotLeader` if this node does not lead. A leader without a majority steps down
+    /// within two election timeouts.
     pub async fn confirm(&self) -> Result<(), ProposeError> {
         let RaftStatus { is_leader, term, voters, .. } = self.status();
         if is_leader && voters == 1 {
             return Ok(());
         }
+
         let ticket = self.shared.asked.fetch_add(1, Ordering::SeqCst) + 1;
         self.shared.wake();
+
         let (mut status, mut confirmed) = (self.watch_status(), self.shared.confirmed.subscribe());
         let is_confirmed = tokio::select! {
             biased;
             _ = status.wait_for(|now| !now.is_leader || now.term != term) => false,
             done = confirmed.wait_for(|confirmed| *confirmed >= ticket) => done.is_ok(),
         };
+
         match is_confirmed {
             true => Ok(()),
             false => Err(ProposeError::NotLeader { leader: self.status().leader }),
         }
     }
 
-    /// Asks another member to take over the lead. Proposals are refused meanwhile.
+    /// Starts a leadership transfer to another member. Proposals are refused during the transfer.
     pub(crate) fn hand_over(&self, successor: NodeId) {
         self.shared.successor.store(successor.0, Ordering::SeqCst);
         self.shared.wake();
     }
 
-    /// The tokens and signing keys. They are at least as current as [`RaftHandle::status`].
+    /// Returns the tokens and signing keys, which are at least as current as
+    /// [`RaftHandle::status`].
     pub(crate) fn keys(&self) -> &SigningKeys {
         &self.shared.keys
     }
 
-    /// Whether it has had no leader for longer than `coordinator.cut_off_after`.
+    /// Returns whether this node has been without a leader for longer than
+    /// `coordinator.cut_off_after`.
     pub(crate) fn is_cut_off(&self) -> bool {
         let alone = lock(&self.shared.led).elapsed();
         let is_strict = || team::is_strict(&self.records());
         self.status().voters != 1 && is_too_long(alone, self.shared.cut_off_after, is_strict)
     }
 
-    /// The coordinators, as far as this node knows.
+    /// Returns the coordinators, as far as this node knows.
     pub fn members(&self) -> Members {
         self.shared.members.borrow().clone()
     }
 
-    /// Follows [`RaftHandle::members`].
+    /// Subscribes to changes of [`RaftHandle::members`].
     pub fn watch_members(&self) -> watch::Receiver<Members> {
         self.shared.members.subscribe()
     }
 
-    /// Where a node is reached.
+    /// Returns the address at which a node can be reached.
     pub(crate) fn address(&self, node: NodeId) -> Option<Address> {
         self.shared.address(node)
     }
 
-    /// Its address in this node's cluster.toml.
+    /// Returns the address that the local cluster.toml lists for `node`.
     pub(crate) fn configured(&self, node: NodeId) -> Option<Address> {
         self.shared.configured(node)
     }
 
-    /// The newest records of this node. They are only guaranteed to be current on the leader, see
-    /// [`RaftStatus::is_leader`].
+    /// Returns this node's latest records, which are guaranteed to be current only on the leader.
+    /// See [`RaftStatus::is_leader`].
     pub fn records(&self) -> Arc<Records> {
         // After a panic the node has stopped, and these are its last records.
         let records =
@@ -390,33 +402,35 @@ impl RaftHandle {
         })
     }
 
-    /// The index of the last entry that [`RaftHandle::records`] contain.
+    /// Returns the index of the last log entry reflected in [`RaftHandle::records`].
     pub(crate) fn records_index(&self) -> u64 {
         self.shared.records.read().unwrap_or_else(PoisonError::into_inner).applied()
     }
 
-    /// From now on, [`RaftHandle::records`] include the archived ones.
+    /// Makes [`RaftHandle::records`] include archived records from now on.
     pub(crate) fn attach(&self, archive: Arc<dyn Archive>) {
         self.shared.archive.get_or_init(|| archive);
     }
 
-    /// Which records were written between two versions; about `limit` at most. `None`: that is no longer known.
+    /// Returns up to about `limit` record changes between two versions, or `None` if the change log
+    /// no longer reaches back that far.
     pub(crate) fn written(&self, after: u64, until: u64, limit: usize) -> Option<Written> {
         let tail = lock(&self.shared.journal).tail(after)?;
         tail.read(until, limit)
     }
 
-    /// The present state of the group, as far as this node knows.
+    /// Returns the group's current state, as far as this node knows.
     pub fn status(&self) -> RaftStatus {
         self.shared.status.borrow().clone()
     }
 
-    /// Follows [`RaftHandle::status`]. `is_leader` becomes false when the node stops.
+    /// Subscribes to changes of [`RaftHandle::status`]. `is_leader` becomes false when the node
+    /// stops.
     pub fn watch_status(&self) -> watch::Receiver<RaftStatus> {
         self.shared.status.subscribe()
     }
 
-    /// Follows the index of the last applied entry.
+    /// Subscribes to the index of the last applied entry.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
     }
@@ -453,8 +467,8 @@ impl fmt::Debug for RaftHandle {
     }
 }
 
-/// Whether a coordinator that has had no leader for so long refuses keys. Earlier releases had no limit, so the default holds only
-/// with strict roles.
+/// Returns whether a coordinator has been without a leader for so long that it must reject keys.
+/// Earlier releases had no limit, so the default applies only with strict roles.
 fn is_too_long(alone: Duration, limit: Option<Duration>, is_strict: impl Fn() -> bool) -> bool {
     const STRICT_LIMIT: Duration = Duration::from_secs(300);
     match limit {

@@ -1,36 +1,34 @@
-//! Which records the newest entries of the log have written. Watches and the index follow the records with it. Every
-//! coordinator has one, so a watch can continue on a new leader.
+//! Tracks which records the most recent Raft entries changed. Watches and the index use this log to
+//! stay up to date. Every coordinator keeps one, so a watch can continue on a new leader.
 //!
-//! Only the newest writes are read often. The others are compressed, and take a twentieth of the memory.
+//! Only the newest changes are read often. Older ones are compressed to a twentieth of their size.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use coordinator_core::{RecordKey, Write, kinds};
 
-/// At least so many writes are remembered.
 const ENTRIES_KEPT: usize = if cfg!(test) { 8 } else { 100_000 };
-/// At least so many are compressed together.
 const PAGE_ENTRIES: usize = if cfg!(test) { 4 } else { 500 };
 
-/// One write of a record.
+/// One write to a record.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) version: u64,
     pub(crate) key: RecordKey,
-    /// It has only left Raft.
+    /// Whether the record was merely moved from Raft to the archive.
     pub(crate) is_archived: bool,
 }
 
-/// Consecutive writes.
+/// A run of consecutive record changes.
 #[derive(Debug)]
 pub(crate) struct Written {
     pub(crate) entries: Vec<Entry>,
-    /// They are all writes up to this version.
+    /// The batch is complete up to this version.
     pub(crate) version: u64,
 }
 
-/// The compressed writes of some versions.
+/// The compressed changes of consecutive versions.
 #[derive(Clone, Debug)]
 struct Page {
     last: u64,
@@ -58,7 +56,7 @@ impl Page {
 
 #[derive(Debug)]
 pub(super) struct Journal {
-    /// It has all writes after this version.
+    /// The log holds every change after this version.
     since: u64,
     pages: VecDeque<Page>,
     newest: Vec<Entry>,
@@ -79,13 +77,15 @@ impl Journal {
                 self.since = self.pages.pop_front().map_or(self.since, |old| old.last);
             }
         }
+
         for write in writes.iter().filter(|write| kinds::named(&write.key().kind).is_some()) {
             let is_archived = matches!(write, Write::Evict { .. });
             self.newest.push(Entry { version, key: write.key().clone(), is_archived });
         }
     }
 
-    /// A cheap copy of what follows a version, so that Raft need not wait while it is read. `None`: some is forgotten.
+    /// Returns a cheap copy of the changes after `since`, which can be read without blocking Raft.
+    /// Returns `None` if some were already dropped.
     pub(super) fn tail(&self, since: u64) -> Option<Self> {
         (since >= self.since).then(|| Self {
             since,
@@ -94,7 +94,8 @@ impl Journal {
         })
     }
 
-    /// The writes up to a version. After `limit` of them it ends with the next whole version.
+    /// Returns the changes up to version `until`. After `limit` changes, stops at the next version
+    /// boundary.
     pub(super) fn read(self, until: u64, limit: usize) -> Option<Written> {
         let mut entries = Vec::new();
         for page in &self.pages {
@@ -102,7 +103,9 @@ impl Journal {
                 entries.extend(page.entries()?.filter(|it| it.version > self.since));
             }
         }
-        // If pages were left out, these are cut off again.
+
+        // If pages were skipped above, the limit is already exceeded and these are dropped again
+        // below.
         entries.extend(self.newest);
         let version = entries.get(limit).map_or(until, |it| it.version.min(until)).max(self.since);
         entries.retain(|it| it.version <= version);
@@ -118,6 +121,7 @@ mod tests {
     fn it_returns_whole_versions_and_says_what_it_has_forgotten() {
         let (mut journal, mut all) = (Journal::after(2), Vec::new());
         assert!(journal.tail(1).is_none());
+
         for newest in 3..30 {
             let key = |number| RecordKey::new("job", format!("{newest}-{number}"));
             let mut writes = vec![Write::Delete { key: RecordKey::new("name", "a") }];
@@ -127,6 +131,7 @@ mod tests {
             }));
             journal.push(newest, &writes);
             all.extend((0..newest % 4).map(|number| (newest, key(number), number == 1)));
+
             for after in 2..=newest {
                 let later = Vec::from_iter(all.iter().filter(|it| it.0 > after).cloned());
                 for (until, limit) in [(newest, usize::MAX), (after + 1, 99), (99, 1), (99, 5)] {
@@ -141,6 +146,7 @@ mod tests {
                 }
             }
         }
+
         assert!(journal.tail(15).is_none());
     }
 }

@@ -8,7 +8,7 @@ use slog::{KV, Level};
 /// Passes every record to tracing.
 struct TracingDrain;
 
-/// The logger of a Raft node.
+/// Returns the logger to pass to raft-rs.
 pub(super) fn logger() -> slog::Logger {
     slog::Logger::root(TracingDrain, slog::o!())
 }
@@ -25,10 +25,12 @@ impl slog::Drain for TracingDrain {
         if !enabled(record.level()) {
             return Ok(());
         }
+
         let mut line = Line(record.msg().to_string());
         // Writing into a String cannot fail.
         let _ = record.kv().serialize(record, &mut line);
         let _ = values.serialize(record, &mut line);
+
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{}", line.0),
             Level::Warning => tracing::warn!(target: "raft", "{}", line.0),
@@ -43,7 +45,7 @@ impl slog::Drain for TracingDrain {
     }
 }
 
-/// Whether tracing records lines of this level.
+/// Returns whether tracing records lines of this level.
 fn enabled(level: Level) -> bool {
     match level {
         Level::Critical | Level::Error => tracing::enabled!(target: "raft", tracing::Level::ERROR),

@@ -6,14 +6,15 @@
 //! jobs.
 //!
 //! Invariants:
-//! - **Nothing that was confirmed is lost.** A proposal is only answered after a majority has written and
-//!   synced its entry to disk and this node has applied it.
+//! - **Nothing that was confirmed is lost.** A proposal succeeds only after a majority has synced
+//!   its entry to disk and this node has applied it.
 //! - **The data on disk is always consistent.** Entries, hard state, snapshot and truncation are in one
 //!   redb file, and everything that must agree is written in one transaction. The records are not stored:
 //!   they result from the last snapshot and the committed entries after it.
 //! - **A request can be repeated.** The records contain the results of earlier requests.
-//! - **No caller waits forever.** raft-rs accepts a proposal on a leader without a majority and never
-//!   answers it. Therefore every proposal has a deadline, and ends when this node is no longer the leader.
+//! - **No caller waits forever.** On a leader without a majority, raft-rs accepts a proposal and
+//!   never resolves it. Every proposal therefore has a deadline, and fails when this node loses
+//!   leadership.
 //!
 //! ```text
 //!  caller ── propose ──▶ RaftHandle ─┐ bounded                      ┌─▶ Outbox ─▶ task ─▶ peer 2
@@ -21,9 +22,10 @@
 //!  peers ── Step ──▶ RaftService ────┘ channel   RawNode + LogStore └─▶ Outbox ─▶ task ─▶ peer 3
 //! ```
 //!
-//! The first members are those in cluster.toml. Later ones are in a record; see [`group`]. A coordinator whose folder
-//! was lost must not come back with its old id, because it could vote twice in one term. Therefore every
-//! folder has an identity that the other nodes remember; see [`folder`] and [`service`].
+//! The initial members come from cluster.toml, and later ones from a record; see [`group`]. A
+//! coordinator whose folder was lost must not come back with its old id, because it could vote
+//! twice in one term. Every folder therefore has an identity that the other nodes remember; see
+//! [`folder`] and [`service`].
 
 mod driver;
 mod entry;
@@ -50,7 +52,7 @@ pub use handle::{ProposeError, RaftHandle, RaftStatus, StopReason};
 pub(crate) use keys::{KEYS_LOCKED, TOKEN_RETIRED, store_keys, stored_keys};
 pub use node::{RaftNode, StartError};
 pub use options::RaftOptions;
-pub use restore::unpack_records;
+pub use restore::{UnpackError, unpack_records};
 pub(crate) use restore::{pack_records, restore};
 pub use service::RaftService;
 pub(crate) use transport::is_token_retired;

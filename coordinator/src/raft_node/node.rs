@@ -1,5 +1,5 @@
-//! Starts a Raft node: the folder, the configuration, the connections and the thread. `driver` contains
-//! what the thread does.
+//! Starts a Raft node: opens its folder, configures raft-rs, sets up the peer connections and
+//! spawns the Raft thread. The thread's loop is in `driver`.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,13 +25,14 @@ use super::service::RaftService;
 use super::storage::LogStore;
 use super::transport::Transport;
 
-/// Largest message with several entries. A larger entry is sent alone. Both ends of a stream keep a buffer of this size.
+/// The size limit for a message with several entries. A larger entry is sent alone. Both ends of a
+/// stream keep a buffer of this size.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
-/// Largest number of unconfirmed messages with entries to one peer: fewer than its outbox holds.
+/// The limit on unacknowledged append messages per peer, which is below the outbox capacity.
 const APPENDS_IN_FLIGHT: usize = 128;
-/// Size of uncommitted proposals from which a leader refuses further ones.
+/// The leader refuses new proposals once the uncommitted ones reach this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Size of the entries that are applied at once, so that heartbeats are sent in between.
+/// Limits how much is applied at once, so that heartbeats can be sent in between.
 const APPLY_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a Raft node did not start.
@@ -46,7 +47,7 @@ pub enum StartError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Connect(#[from] api::protocol::connect::ConnectError),
-    /// The records say that its token was retired.
+    /// According to the records, this node's token was retired.
     #[error("{}", super::TOKEN_RETIRED)]
     RetiredToken,
     /// raft-rs refuses the stored state.
@@ -67,8 +68,8 @@ pub struct RaftNode;
 impl RaftNode {
     /// Opens the folder and starts the Raft thread.
     ///
-    /// It blocks while the log is opened. At first the records are those of the last snapshot; the thread
-    /// applies the entries after it.
+    /// Blocks while the log is opened. The records start at the last snapshot, and the thread then
+    /// applies the later entries.
     ///
     /// # Errors
     /// If the options are not valid, the folder is in use or belongs to another node, or there is no tokio
@@ -78,16 +79,18 @@ impl RaftNode {
         if !options.dir.join(DATABASE_FILE).exists() {
             options.section.validate_first()?;
         }
+
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let (store, records) = LogStore::open(&options)?;
         let identity = store.identity();
         let (shared, inputs) = share(&options, &store, records);
         let raw = RawNode::new(&raft_config(&options, &store), store, &logger())?;
 
-        // Later an error in the certificates would look as if the peers could not be reached.
+        // Check the certificates now. Later, an error in them would look like unreachable peers.
         for member in &options.section.members {
             api::protocol::connect::endpoint(&member.address, &options.tls)?;
         }
+
         let transport = Transport::new(options.clone(), Arc::clone(&shared), identity, runtime);
         let service = RaftService::new(Arc::clone(&shared), &options);
         let handle = RaftHandle::new(Arc::clone(&shared));
@@ -99,6 +102,7 @@ impl RaftNode {
             inputs,
         });
         driver.load_keys().map_err(|_| StartError::RetiredToken)?;
+
         std::thread::Builder::new()
             .name("raft".into())
             .spawn(move || supervise(driver, &shared))
@@ -121,6 +125,7 @@ fn share(
         voters: store.conf_state().voters.len(),
         ..RaftStatus::default()
     };
+
     let (sender, inputs) = sync_channel(INPUTS_MAX);
     let configured = options.section.members.clone();
     let shared = Shared {
@@ -150,14 +155,14 @@ fn share(
     (Arc::new(shared), inputs)
 }
 
-/// One tick is one heartbeat. `pre_vote`: a node that was disconnected does not disturb the group when it
-/// comes back. `check_quorum`: a leader without a majority steps down.
+/// Builds the raft-rs configuration, with one tick per heartbeat. `pre_vote` keeps a reconnecting
+/// node from disrupting the group, and `check_quorum` makes a leader without a majority step down.
 fn raft_config(options: &RaftOptions, store: &LogStore) -> raft::Config {
     raft::Config {
         id: options.section.node.0,
         election_tick: options.election_ticks(),
         heartbeat_tick: 1,
-        // The records are those of the snapshot. The commit index would be too high.
+        // The records start at the snapshot, so the commit index would be too high.
         applied: store.snapshot_position().index,
         max_size_per_msg: APPEND_BYTES_MAX,
         max_inflight_msgs: APPENDS_IN_FLIGHT,
@@ -169,11 +174,11 @@ fn raft_config(options: &RaftOptions, store: &LogStore) -> raft::Config {
     }
 }
 
-/// Runs the driver and reports why it ended. raft-rs panics about impossible input. This only ends the
-/// node, and the process can report the error.
+/// Runs the driver and reports why it ended. raft-rs panics on impossible input, so panics are
+/// caught: only the node stops, and the process can report the error.
 fn supervise(driver: Driver, shared: &Shared) {
     let node = shared.status.borrow().node;
-    // The driver is dropped inside, so that the folder is free before the end is reported.
+    // The closure drops the driver, which unlocks the folder before the stop is reported.
     let ended = catch_unwind(AssertUnwindSafe(move || driver.run()));
     let reason = match ended {
         Ok(Ok(())) => {
@@ -186,6 +191,7 @@ fn supervise(driver: Driver, shared: &Shared) {
         },
         Err(panic) => StopReason::Failed(panic_text(node, panic.as_ref())),
     };
+
     if let StopReason::Failed(cause) = &reason {
         tracing::error!(%node, %cause, "the Raft node cannot continue");
     }

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use api::config::{CoordinatorSection, TlsSection};
 use store::SigningKeys;
 
-/// Largest election timeout in heartbeats. It keeps calculations with it far from an overflow.
+/// Caps the election timeout, in heartbeats, so that arithmetic on it cannot overflow.
 const ELECTION_TICKS_MAX: u128 = 1 << 20;
 
 /// How one coordinator takes part in the Raft group.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
-    /// This node, the first members and the intervals.
+    /// The `[coordinator]` settings: this node's id, the initial members and the timing.
     pub section: CoordinatorSection,
-    /// Folder of the log. It is created if it does not exist. Only one process can use it.
+    /// The log's folder, which is created if needed. Only one process can use it.
     pub dir: PathBuf,
     /// Name of the cluster. Nodes of another cluster are refused.
     pub cluster_id: String,
@@ -21,12 +21,13 @@ pub struct RaftOptions {
     pub seed: u64,
     /// Certificates for connections to the other nodes.
     pub tls: TlsSection,
-    /// All nodes must show one of its tokens. The node keeps it as current as the records.
+    /// The cluster's keys. Peers must present one of their tokens. The node keeps them in sync with
+    /// the records.
     pub keys: SigningKeys,
 }
 
 impl RaftOptions {
-    /// The ids of the members with which a new folder begins, sorted.
+    /// Returns the sorted ids of the members that a new folder starts with.
     pub(super) fn voters(&self) -> Vec<u64> {
         if self.section.join {
             return Vec::new();
@@ -36,7 +37,7 @@ impl RaftOptions {
         voters
     }
 
-    /// The election timeout in heartbeats, rounded up.
+    /// Returns the election timeout in heartbeats, rounded up.
     pub(super) fn election_ticks(&self) -> usize {
         let heartbeat = self.section.heartbeat_interval.0.as_nanos().max(1);
         let ticks = self.section.election_timeout.0.as_nanos().div_ceil(heartbeat);

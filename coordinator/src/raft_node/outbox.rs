@@ -1,9 +1,9 @@
-//! The messages that wait to be sent to one peer. The Raft thread adds them and never waits; the peer's task
-//! sends them.
+//! The queue of outgoing messages for one peer. The Raft thread adds messages without blocking, and
+//! the peer's task sends them.
 //!
-//! The queue has a limited size. If it is full, the oldest message is dropped, because raft-rs repeats what
-//! is still needed. raft-rs must learn whether a snapshot was sent or lost, or it would never send anything
-//! to this peer again. Therefore such reports are flags, which always have room.
+//! A full queue drops its oldest message, since raft-rs resends whatever is still needed. raft-rs
+//! must always learn whether a snapshot was sent or lost, or it would never send to this peer
+//! again. Delivery reports are therefore flags, which cannot overflow.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -13,21 +13,20 @@ use tokio::sync::Notify;
 
 use super::service::FRAME_BYTES_MAX;
 
-/// Largest number of messages: more than raft-rs sends without a confirmation, so that a healthy peer never
-/// loses any.
+/// More than raft-rs sends without an acknowledgement, so a healthy peer never loses a message.
 const MESSAGES_MAX: usize = 512;
-/// Largest size of all messages: one snapshot and the entries after it.
+/// Enough for one snapshot and the entries after it.
 const BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 
 /// One encoded Raft message.
 pub(super) struct Outgoing {
-    /// In the encoding of raft-rs.
+    /// The message in the raft-rs encoding.
     pub(super) bytes: Vec<u8>,
-    /// Whether raft-rs must be told that it was sent or lost.
+    /// A snapshot's delivery or loss must be reported to raft-rs.
     pub(super) is_snapshot: bool,
 }
 
-/// What raft-rs must be told about a peer.
+/// Delivery events for one peer that the Raft thread has not handled yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Reports {
     /// A message may have been lost.
@@ -36,9 +35,9 @@ pub(super) struct Reports {
     pub(super) snapshot_sent: bool,
     /// A snapshot was dropped.
     pub(super) snapshot_lost: bool,
-    /// The peer refuses this node because it knows another folder.
+    /// The peer's error message, if it knows this node under a different folder identity.
     pub(super) folder_refused: Option<String>,
-    /// The peer refuses this node because it is no longer a member.
+    /// The peer reports that this node is no longer a member.
     pub(super) is_removed: bool,
 }
 
@@ -80,7 +79,6 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Waits until there is a message.
     pub(super) async fn filled(&self) {
         while lock(&self.state).queue.is_empty() {
             self.filled.notified().await;
@@ -124,7 +122,7 @@ impl Outbox {
         lock(&self.state).reports.is_removed = true;
     }
 
-    /// Takes what raft-rs must be told.
+    /// Returns the pending delivery reports and resets them.
     pub(super) fn reports(&self) -> Reports {
         std::mem::take(&mut lock(&self.state).reports)
     }
@@ -148,16 +146,18 @@ mod tests {
             outbox.push(message(2, 1));
         }
         assert_eq!(outbox.reports(), Reports::default());
+
         outbox.push(message(3, 1));
         let lost = Reports { unreachable: true, snapshot_lost: true, ..Reports::default() };
         assert_eq!(outbox.reports(), lost);
         assert_eq!(outbox.take().map(|bytes| bytes[0]), Some(2));
 
-        // Two messages of the largest size fit, and the third replaces the others.
+        // Only two maximum-size messages fit, so the third evicts the first.
         for first in [4, 5, 6] {
             outbox.push(message(first, FRAME_BYTES_MAX));
         }
         assert_eq!(outbox.take().map(|bytes| bytes[0]), Some(5));
+
         outbox.clear();
         assert!(outbox.take().is_none());
         assert!(outbox.reports().unreachable);

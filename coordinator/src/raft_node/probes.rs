@@ -1,24 +1,27 @@
 //! Keeps a leader from sending the same entries hundreds of times to a follower that was paused.
 //!
-//! Such a follower answers all missed heartbeats at once. While raft-rs probes for the end of its log, each answer makes it
-//! send the entries again.
+//! Such a follower responds to all missed heartbeats at once. While raft-rs is probing for the end
+//! of the follower's log, each response makes it resend the entries.
 
 use std::collections::BTreeSet;
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, Raft, Storage};
 
-/// The probed peers that have answered a heartbeat since the last tick.
+/// The probed peers that have responded to a heartbeat since the last tick.
 #[derive(Default)]
 pub(super) struct Probes(BTreeSet<u64>);
 
 impl Probes {
-    /// Whether to drop a message. Raft allows for the loss of any; a read that needs this peer waits for the next tick.
+    /// Returns whether a message is a repeated heartbeat response from a probed peer. Dropping it
+    /// is safe, since Raft tolerates message loss. A read that needs this peer waits for the next
+    /// tick.
     pub(super) fn repeats(&mut self, raft: &Raft<impl Storage>, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgHeartbeatResponse
             && message.term == raft.term
             && raft.prs().get(message.from).is_some_and(|peer| {
-                // One that lacks nothing is sent nothing, and reads may wait for its answers.
+                // An up-to-date peer gets no entries anyway, and reads may be waiting for its
+                // responses.
                 peer.state == ProgressState::Probe && peer.matched < raft.raft_log.last_index()
             })
             && !self.0.insert(message.from)
@@ -42,6 +45,7 @@ mod tests {
         let mut raft = Raft::new(&raft::Config::new(1), store, &logger).expect("valid");
         raft.become_candidate();
         raft.become_leader();
+
         let mut answer = Message { from: 2, to: 1, term: raft.term, ..Message::default() };
         answer.set_msg_type(MessageType::MsgHeartbeatResponse);
         let mut probes = Probes::default();
@@ -54,6 +58,7 @@ mod tests {
             assert_eq!(raft.msgs.len(), ticks);
             probes.tick();
         }
+
         raft.mut_prs().get_mut(2).expect("a known peer").become_replicate();
         assert!(!(0..100).any(|_| probes.repeats(&raft, &answer)));
     }

@@ -1,7 +1,7 @@
-//! Receives messages from the peers, with a gRPC service.
+//! The gRPC service that receives Raft messages from peers.
 //!
-//! Invariant: a message is only read if its sender has shown the cluster token, has named this cluster, and
-//! is another member of the group, or knows later members than this node.
+//! Invariant: a message is decoded only if its sender presents the cluster token, names this
+//! cluster, and either is another member of the group or knows a newer membership than this node.
 //!
 //! A node whose folder was lost no longer knows its votes. With its old id, it could help to elect two
 //! leaders in one term. Therefore every node remembers the folder identity of each peer and refuses any
@@ -29,9 +29,9 @@ use crate::rpc::token::{TokenCheck, refused};
 
 /// gRPC metadata key of the sender's folder identity.
 pub(super) const FOLDER_KEY: &str = "cohort-raft-folder";
-/// gRPC metadata key of the [`Sender`]. Earlier releases send none.
+/// gRPC metadata key of the [`SenderInfo`]. Earlier releases do not send it.
 pub(super) const SENDER_KEY: &str = "cohort-raft-sender-bin";
-/// Largest message: one with a snapshot.
+/// Large enough for a message with a snapshot.
 pub(super) const FRAME_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + (1 << 20);
 
 const _: () = assert!(
@@ -43,13 +43,15 @@ const _: () = assert!(
     "the largest transaction must fit into a message"
 );
 
-/// What a node says about itself when it connects.
+/// The information that a node sends about itself when it connects.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Sender {
-    /// For a receiver that does not know this node yet.
+    /// The sender's address, for a receiver that does not know it yet.
     address: Option<Address>,
-    /// These two are as in its members. A node that has just joined knows no origin.
+    /// The number of membership changes that the sender knows of.
     changes: u64,
+    /// The backup that the sender's cluster was restored from. `None` if the sender has just
+    /// joined.
     origin: Option<String>,
 }
 
@@ -61,7 +63,7 @@ impl Sender {
     }
 }
 
-/// The service. Add it to the tonic server with [`RaftService::into_server`].
+/// Receives Raft messages. Add it to a tonic server with [`RaftService::into_server`].
 #[derive(Clone)]
 pub struct RaftService {
     shared: Arc<Shared>,
@@ -86,13 +88,13 @@ impl RaftService {
         }
     }
 
-    /// The tonic service, which accepts messages with snapshots.
+    /// Returns a tonic service whose message size limit allows snapshots.
     pub fn into_server(self) -> RaftServer<Self> {
         RaftServer::new(self).max_decoding_message_size(FRAME_BYTES_MAX)
     }
 
-    /// Checks a frame before its message is read. The folder is checked last, because nodes of other clusters
-    /// have other folders.
+    /// Validates a frame before its message is decoded. The folder identity is checked last,
+    /// because it also differs for nodes of other clusters.
     fn check_envelope(
         &self,
         frame: &RaftFrame,
@@ -106,6 +108,7 @@ impl RaftService {
                 self.cluster_id, frame.cluster_id
             )));
         }
+
         let (from, members) = (NodeId(frame.from), self.shared.members.borrow());
         let is_new = members.seats.is_empty();
         if !is_new && sender.origin.as_ref().is_some_and(|origin| *origin != members.origin) {
@@ -117,6 +120,7 @@ impl RaftService {
         if members.removed.contains(&from) {
             return Err(Status::permission_denied(format!("{from} was removed")));
         }
+
         let is_known = is_new || members.seat(from).is_some() || sender.changes > members.changes;
         drop(members);
         if frame.to != self.node.0 || from == self.node || !(is_known || frame.message.is_empty()) {
@@ -126,6 +130,7 @@ impl RaftService {
                 NodeId(frame.to)
             )));
         }
+
         match self.shared.peer_identity(from) {
             Some(known) if known != identity => Err(Status::data_loss(format!(
                 "{} expected folder {known:016x} of {from}, but found folder {identity:016x}",
@@ -136,7 +141,7 @@ impl RaftService {
     }
 }
 
-/// Reads the message of a checked frame.
+/// Decodes the message in a validated frame.
 fn open(frame: &RaftFrame) -> Result<Message, Status> {
     let message = Message::parse_from_bytes(&frame.message)
         .map_err(|cause| Status::invalid_argument(format!("not a Raft message: {cause}")))?;
@@ -148,7 +153,8 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
             NodeId(message.to)
         )));
     }
-    // Once stored, an entry that this release cannot read would end the node at every start.
+
+    // Once stored, an entry that this release cannot read would stop the node at every start.
     let mut versions = message.entries.iter().filter_map(|entry| payload(entry).first());
     if let Some(found) = versions.find(|found| !VERSIONS_READ.contains(found)) {
         let (from, to) = (NodeId(message.from), NodeId(message.to));
@@ -156,7 +162,7 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
             "{from} sends log entries of format {found}, but {to} expects format {VERSION}: stop all coordinators, \
              and start them with the newer release of `cluster`"
         );
-        // The leader tries again and again.
+        // Log only once, because the leader keeps retrying.
         static LOGGED: Once = Once::new();
         LOGGED.call_once(|| tracing::error!("{text}"));
         return Err(Status::failed_precondition(text));
@@ -164,7 +170,8 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
     Ok(message)
 }
 
-/// Whether peers send messages of this kind. Some of the others make raft-rs panic if they are malformed.
+/// Returns whether peers legitimately send this message type. Some other types make raft-rs panic
+/// if they are malformed.
 fn is_exchanged(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
@@ -190,6 +197,7 @@ impl Raft for RaftService {
         let shown = request.metadata().get(TOKEN_KEY).ok_or_else(|| refused("no cluster token"))?;
         let shown = shown.as_bytes().to_vec();
         self.token.check(&shown)?;
+
         let identity = request.metadata().get(FOLDER_KEY).and_then(|value| value.to_str().ok());
         let identity: u64 = identity
             .and_then(|text| text.parse().ok())
@@ -197,27 +205,30 @@ impl Raft for RaftService {
         let sender = request.metadata().get_bin(SENDER_KEY).and_then(|it| it.to_bytes().ok());
         let mut sender: Sender =
             sender.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+
         let mut frames = request.into_inner();
         let stopped = || Status::unavailable("this coordinator has stopped");
         loop {
             let frame = tokio::select! {
                 frame = frames.message() => frame?,
-                // Open streams would delay the end of the server.
+                // Open streams would delay the server's shutdown.
                 _ = self.shared.stopped() => return Err(stopped()),
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
-            // It can be retired while the stream is open.
+
+            // The token can be retired while the stream is open.
             self.token.check(&shown)?;
             self.check_envelope(&frame, identity, &sender)?;
-            // It only asks whether its sender was removed.
+            // An empty frame only checks whether its sender was removed.
             if frame.message.is_empty() {
                 continue;
             }
+
             if let Some(address) = sender.address.take() {
                 lock(&self.shared.announced).insert(NodeId(frame.from), address);
             }
             let message = Box::new(open(&frame)?);
-            // Only this peer has to wait if there is no room.
+            // If there is no capacity, only this peer has to wait.
             let permit = self.shared.message_room(frame.message.len()).await.ok_or_else(stopped)?;
             let input = Input::Message { identity, message, _room: permit };
             if !self.shared.send(input) {

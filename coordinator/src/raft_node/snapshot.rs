@@ -6,22 +6,21 @@ use std::io::Read;
 
 use coordinator_core::Records;
 
-/// Largest compressed snapshot: some hundred thousand records.
+/// The limit on a compressed snapshot, enough for a few hundred thousand records.
 pub(super) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
-/// Largest snapshot before compression.
 const RECORDS_BYTES_MAX: usize = 512 << 20;
-/// The default of zstd.
+/// zstd's default level.
 const COMPRESSION_LEVEL: i32 = 3;
-/// The first byte.
+/// The format version, stored in the first byte.
 const VERSION: u8 = 1;
 
 /// A snapshot cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SnapshotError {
-    /// It is too large.
+    /// The snapshot exceeds a size limit.
     #[error("the {what} snapshot has {found} bytes, expected at most {expected}")]
     TooLarge { what: &'static str, found: usize, expected: usize },
-    /// Written by another version of the format.
+    /// The snapshot has a different format version.
     #[error("snapshot has format version {found:?}, expected {VERSION}: run a newer `cluster`")]
     Version { found: Option<u8> },
     /// The compressor or decompressor failed.
@@ -46,17 +45,18 @@ pub(super) fn pack(records: &Records) -> Result<Vec<u8>, SnapshotError> {
     Ok(packed)
 }
 
-/// Reads what [`pack`] wrote.
+/// Decodes the output of [`pack`].
 pub(super) fn unpack(packed: &[u8]) -> Result<Records, SnapshotError> {
     Ok(Records::restore(&decompress(packed)?)?)
 }
 
-/// The encoded records in a snapshot.
+/// Returns the encoded records in a snapshot.
 pub(super) fn decompress(packed: &[u8]) -> Result<Vec<u8>, SnapshotError> {
     check_size("compressed", packed.len(), SNAPSHOT_BYTES_MAX)?;
     let Some((&VERSION, compressed)) = packed.split_first() else {
         return Err(SnapshotError::Version { found: packed.first().copied() });
     };
+
     let mut plain = Vec::new();
     let decoder = zstd::stream::Decoder::new(compressed)?;
     decoder.take(RECORDS_BYTES_MAX as u64 + 1).read_to_end(&mut plain)?;
@@ -83,12 +83,14 @@ mod tests {
             };
             records.apply(index, &transaction);
         }
+
         let packed = pack(&records).expect("small");
         assert_eq!(unpack(&packed).expect("intact").snapshot(), records.snapshot());
 
         for cut in [0, 1, packed.len() / 2, packed.len() - 1] {
             assert!(unpack(&packed[..cut]).is_err(), "accepted {cut} of {} bytes", packed.len());
         }
+
         let mut newer = packed.clone();
         newer[0] = 9;
         let text = unpack(&newer).expect_err("another version").to_string();

@@ -1,12 +1,13 @@
-//! The log, the hard state and the snapshot of Raft in redb.
+//! Stores Raft's log, hard state and snapshot in redb.
 //!
 //! Invariants:
 //! - truncated ≤ snapshot ≤ commit ≤ last entry, and no entry after truncated is missing;
-//! - a [`Batch`] (one `Ready` of raft-rs) is completely on disk before the node confirms any part of it;
-//! - the records are not stored: they result from the snapshot and the committed entries after it.
+//! - a [`WriteBatch`] (one raft-rs `Ready`) is fully on disk before the node acknowledges any part
+//!   of it;
+//! - the records are not stored, but rebuilt from the snapshot and the committed entries after it.
 //!
-//! A new commit index alone is not written at once, which saves one sync per commit. After a restart, the
-//! node learns it from the leader.
+//! A change to the commit index alone is not written immediately, which saves one sync per commit.
+//! After a restart, the node learns the index from the leader.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,16 +27,16 @@ use super::snapshot;
 const KEY_HARD_STATE: &str = "hard_state";
 pub(super) const KEY_TRUNCATED: &str = "truncated";
 
-/// A place in the log.
+/// Identifies a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
-    /// Index of the entry; 0: before the first.
+    /// The entry's index, or 0 for the position before the first entry.
     pub(super) index: u64,
-    /// Term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub(super) term: u64,
 }
 
-/// What one `Ready` of raft-rs writes to disk.
+/// The disk writes for one raft-rs `Ready`.
 pub(super) struct Batch<'a> {
     /// Replaces the log and the records.
     pub(super) snapshot: Option<&'a Snapshot>,
@@ -47,7 +48,7 @@ pub(super) struct Batch<'a> {
     pub(super) must_sync: bool,
 }
 
-/// Data of a stored entry that raft-rs often asks for.
+/// The metadata of a stored entry, cached because raft-rs reads it often.
 #[derive(Clone, Copy)]
 struct Slot {
     term: u64,
@@ -56,13 +57,13 @@ struct Slot {
 
 /// The part of the stored data that is also in memory.
 struct Mirror {
-    /// The members after the last applied entry. The disk has those at the snapshot.
+    /// The members as of the last applied entry. The disk holds the members as of the snapshot.
     conf_state: ConfState,
     /// The commit index on disk can be older.
     hard_state: HardState,
     /// The entry before the first one in the log.
     truncated: Position,
-    /// Index 0: there is no snapshot yet.
+    /// The snapshot's metadata, with index 0 if there is no snapshot yet.
     snapshot: SnapshotMetadata,
     slots: VecDeque<Slot>,
     log_bytes: u64,
@@ -86,37 +87,37 @@ impl LogStore {
         Ok((Self { folder, mirror }, records))
     }
 
-    /// The identity of this folder.
+    /// Returns this folder's identity.
     pub(super) fn identity(&self) -> u64 {
         self.folder.identity
     }
 
-    /// The folder identity of each known peer.
+    /// Returns the folder identity of each known peer.
     pub(super) fn peers(&self) -> &BTreeMap<u64, u64> {
         &self.mirror.peers
     }
 
-    /// The last entry in the last snapshot.
+    /// Returns the position of the last entry that the snapshot covers.
     pub(super) fn snapshot_position(&self) -> Position {
         Position { index: self.mirror.snapshot.index, term: self.mirror.snapshot.term }
     }
 
-    /// The oldest entry in the log, or the next one if the log is empty.
+    /// Returns the index of the oldest entry, or of the next one if the log is empty.
     pub(super) fn first(&self) -> u64 {
         self.mirror.truncated.index + 1
     }
 
-    /// Size of the log.
     pub(super) fn log_bytes(&self) -> u64 {
         self.mirror.log_bytes
     }
 
-    /// The members after the last applied entry.
+    /// Returns the members as of the last applied entry.
     pub(super) fn conf_state(&self) -> &ConfState {
         &self.mirror.conf_state
     }
 
-    /// Remembers new members for the next snapshot. Until then, they result from the log.
+    /// Sets the members in memory. They are stored with the next snapshot, and until then recovered
+    /// from the log.
     pub(super) fn note_conf_state(&mut self, conf_state: ConfState) {
         self.mirror.conf_state = conf_state;
     }
@@ -134,7 +135,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Remembers a commit index that need not be stored at once.
+    /// Advances the commit index in memory only.
     pub(super) fn note_commit(&mut self, commit: u64) {
         let hard_state = &mut self.mirror.hard_state;
         hard_state.commit = hard_state.commit.max(commit);
@@ -151,6 +152,7 @@ impl LogStore {
         if batch.snapshot.is_none() && batch.entries.is_empty() && !batch.must_sync {
             return Ok(());
         }
+
         let rows = self.check(batch).and_then(|()| encode(batch.entries));
         let written = rows.and_then(|rows| self.write(batch, &rows).map(|()| rows));
         let rows = written.map_err(|cause| self.folder.fault(cause))?;
@@ -165,6 +167,7 @@ impl LogStore {
             Some(snapshot) => (snapshot.get_metadata().index, snapshot.get_metadata().index),
             None => (self.mirror.truncated.index, self.last()),
         };
+
         let Some(first) = batch.entries.first() else { return Ok(()) };
         let contiguous = batch.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index);
         if first.index <= truncated || first.index > last + 1 || !contiguous {
@@ -191,12 +194,14 @@ impl LogStore {
                 meta.insert(KEY_SNAPSHOT, message_bytes(KEY_SNAPSHOT, metadata)?.as_slice())?;
                 meta.insert(KEY_TRUNCATED, position_bytes(position).as_slice())?;
             }
+
             if let Some((first, _)) = rows.first() {
                 log.retain_in(*first.., |_, _| false)?;
             }
             for (index, bytes) in rows {
                 log.insert(index, bytes.as_slice())?;
             }
+
             let hard_state = message_bytes(KEY_HARD_STATE, &self.mirror.hard_state)?;
             meta.insert(KEY_HARD_STATE, hard_state.as_slice())?;
         }
@@ -204,7 +209,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Changes the data in memory like [`Self::write`] the data on disk.
+    /// Applies the same changes to the cache that [`Self::write_to_disk`] applies to the database.
     fn reflect(&mut self, batch: &Batch<'_>, rows: &[(u64, Vec<u8>)]) {
         let mirror = &mut self.mirror;
         if let Some(snapshot) = batch.snapshot {
@@ -214,9 +219,11 @@ impl LogStore {
             mirror.conf_state = metadata.get_conf_state().clone();
             mirror.slots.clear();
         }
+
         if let Some(first) = batch.entries.first() {
             mirror.slots.truncate((first.index - mirror.truncated.index - 1) as usize);
         }
+
         let slots = batch.entries.iter().zip(rows);
         let slot = |(entry, (_, bytes)): (&Entry, &(u64, Vec<u8>))| Slot {
             term: entry.term,
@@ -239,9 +246,11 @@ impl LogStore {
         let truncated_index = keep_from.clamp(self.first(), applied.index + 1) - 1;
         let truncated = Position { index: truncated_index, term: self.term_at(truncated_index) };
         self.note_commit(applied.index);
+
         let mut metadata = SnapshotMetadata { index: applied.index, ..SnapshotMetadata::default() };
         metadata.term = applied.term;
         metadata.set_conf_state(self.mirror.conf_state.clone());
+
         let write = || -> Result<(), redb::Error> {
             let transaction = self.folder.database.begin_write()?;
             {
@@ -257,6 +266,7 @@ impl LogStore {
             Ok(())
         };
         write().map_err(|cause| self.folder.fault(cause))?;
+
         let mirror = &mut self.mirror;
         mirror.slots.drain(..(truncated.index - mirror.truncated.index) as usize);
         mirror.log_bytes = mirror.slots.iter().map(|slot| slot.bytes).sum();
@@ -274,7 +284,7 @@ impl LogStore {
         self.mirror.truncated.index + self.mirror.slots.len() as u64
     }
 
-    /// The term of an entry from `truncated` to the last one; 0 for others.
+    /// Returns an entry's term, or 0 if `index` is before `truncated` or after the last entry.
     fn term_at(&self, index: u64) -> u64 {
         let mirror = &self.mirror;
         match index.checked_sub(mirror.truncated.index) {
@@ -287,6 +297,7 @@ impl LogStore {
     fn read_entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, redb::Error> {
         let transaction = self.folder.database.begin_read()?;
         let log = transaction.open_table(LOG)?;
+
         let mut entries = Vec::new();
         let mut bytes = 0_u64;
         for row in log.range(low..high)? {
@@ -305,6 +316,7 @@ impl LogStore {
         let transaction = self.folder.database.begin_read()?;
         let data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
         let data = data.ok_or_else(|| damaged(KEY_SNAPSHOT, &"its data is missing"))?;
+
         let mut snapshot = Snapshot::default();
         snapshot.set_data(data.value().to_vec().into());
         snapshot.set_metadata(self.mirror.snapshot.clone());
@@ -312,7 +324,7 @@ impl LogStore {
     }
 }
 
-/// raft-rs stops the node after such an error, because the disk has failed.
+/// Wraps a disk failure in an error that makes raft-rs stop the node.
 fn fatal(cause: redb::Error) -> raft::Error {
     raft::Error::Store(StorageError::Other(Box::new(cause)))
 }
@@ -399,7 +411,7 @@ fn decode_position(key: &str, bytes: &[u8]) -> Result<Position, redb::Error> {
 /// The position of the snapshot, its data if there is one, and the entries after it.
 pub(super) type Log = (Position, Option<Vec<u8>>, Vec<Entry>);
 
-/// Reads everything from which the records result.
+/// Reads everything needed to rebuild the records.
 pub(super) fn read_log(database: &redb::Database) -> Result<Log, redb::Error> {
     let (Mirror { snapshot, .. }, data) = load(database)?;
     let mut entries = Vec::new();
@@ -410,14 +422,15 @@ pub(super) fn read_log(database: &redb::Database) -> Result<Log, redb::Error> {
     Ok((Position { index: snapshot.index, term: snapshot.term }, data, entries))
 }
 
-/// Reads the database and the data of its snapshot, and checks the invariants of this module. Without them, raft-rs
-/// would panic.
+/// Loads the cache and the snapshot data. Checks this module's invariants, because raft-rs would
+/// panic if they were broken.
 fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Error> {
     let transaction = database.begin_read()?;
     let meta = transaction.open_table(META)?;
     let read = |key| -> Result<Option<Vec<u8>>, redb::Error> {
         Ok(meta.get(key)?.map(|value| value.value().to_vec()))
     };
+
     let hard_state = parse::<HardState>(KEY_HARD_STATE, read(KEY_HARD_STATE)?)?;
     let snapshot = parse::<SnapshotMetadata>(KEY_SNAPSHOT, read(KEY_SNAPSHOT)?)?;
     let conf_state = match snapshot.get_conf_state() {
@@ -428,6 +441,7 @@ fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Er
         Some(bytes) => decode_position(KEY_TRUNCATED, &bytes)?,
         None => Position::default(),
     };
+
     let mut slots = VecDeque::new();
     for row in transaction.open_table(LOG)?.iter()? {
         let (index, value) = row?;
@@ -439,6 +453,7 @@ fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Er
         }
         slots.push_back(Slot { term: entry.term, bytes: value.value().len() as u64 });
     }
+
     let last = truncated.index + slots.len() as u64;
     let order = [truncated.index, snapshot.index, hard_state.commit, last];
     if !order.is_sorted() {
@@ -446,6 +461,7 @@ fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Er
             "expected truncated ≤ snapshot ≤ commit ≤ last entry, found {order:?}"
         )));
     }
+
     let data = match snapshot.index {
         0 => None,
         _ => {
@@ -454,17 +470,19 @@ fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Er
             Some(data.value().to_vec())
         }
     };
+
     let mut peers = BTreeMap::new();
     for row in transaction.open_table(PEERS)?.iter()? {
         let (peer, identity) = row?;
         peers.insert(peer.value(), identity.value());
     }
+
     let log_bytes = slots.iter().map(|slot| slot.bytes).sum();
     let mirror = Mirror { conf_state, hard_state, truncated, snapshot, slots, log_bytes, peers };
     Ok((mirror, data))
 }
 
-/// A stored message, or its default if it was never written.
+/// Decodes a stored message, or returns its default if it was never written.
 fn parse<M: protobuf::Message>(key: &str, bytes: Option<Vec<u8>>) -> Result<M, redb::Error> {
     M::parse_from_bytes(&bytes.unwrap_or_default()).map_err(|cause| damaged(key, &cause))
 }

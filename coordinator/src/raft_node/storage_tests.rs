@@ -1,4 +1,5 @@
-//! The stored log against a model of it, across restarts; and what raft itself makes of it.
+//! Tests the stored log against an in-memory model and across restarts, and checks that raft-rs
+//! accepts it.
 
 use std::path::Path;
 
@@ -61,7 +62,7 @@ fn terms(store: &LogStore) -> Vec<(u64, u64)> {
     entries.iter().map(|entry| (entry.index, entry.term)).collect()
 }
 
-/// What a restart of the process would do next: raft-rs panics on a state that it cannot be in.
+/// Starts raft-rs on the store, as a restart would. raft-rs panics on an impossible state.
 fn raft_accepts(store: LogStore) {
     let applied = store.snapshot_position().index;
     let config = raft::Config { id: 1, applied, ..raft::Config::default() };
@@ -74,10 +75,12 @@ fn what_is_persisted_is_there_after_a_restart_and_a_conflict_cuts_the_tail() {
     let (mut store, records) = open(dir.path());
     assert_eq!(records.applied(), 0);
     let identity = store.identity();
+
     let first: Vec<_> = (1..=5).map(|index| entry(index, 1)).collect();
     append(&mut store, &first, &hard_state(1, 2));
     append(&mut store, &[entry(4, 2)], &hard_state(2, 3));
     store.remember_peer(2, 77).expect("remembers");
+
     let expected = vec![(1, 1), (2, 1), (3, 1), (4, 2)];
     assert_eq!(terms(&store), expected);
     drop(store);
@@ -98,6 +101,7 @@ fn entries_stop_at_the_size_limit_but_give_at_least_one() {
     let (mut store, _) = open(dir.path());
     let entries: Vec<_> = (1..=4).map(|index| entry(index, 1)).collect();
     append(&mut store, &entries, &hard_state(1, 0));
+
     let size = entries[0].write_to_bytes().expect("encodes").len() as u64;
     let read = |max: u64| {
         store.entries(1, 5, Some(max), GetEntriesContext::empty(false)).expect("in range").len()
@@ -110,13 +114,15 @@ fn a_compacted_log_restarts_even_if_its_commit_index_was_never_stored() {
     let dir = tempfile::tempdir().expect("a folder");
     let (mut store, mut records) = open(dir.path());
     let entries: Vec<_> = (1..=10).map(|index| entry(index, 1)).collect();
-    // The commit index on disk stays 0: changes of it alone are not written.
+    // The commit index on disk stays 0, because it is never written on its own.
     append(&mut store, &entries, &hard_state(1, 0));
     for index in 1..=8 {
         records.apply(index, &transaction(index));
     }
+
     let data = snapshot::pack(&records).expect("small");
     store.compact(Position { index: 8, term: 1 }, &data, 5).expect("compacts");
+
     let compacted = Err(raft::Error::Store(StorageError::Compacted));
     assert_eq!(store.entries(4, 6, None, GetEntriesContext::empty(false)), compacted);
     assert_eq!((store.term(4), store.first_index()), (Ok(1), Ok(5)));
@@ -138,11 +144,13 @@ fn a_received_snapshot_replaces_the_log_in_one_step() {
     let (mut store, mut records) = open(dir.path());
     append(&mut store, &[entry(1, 1), entry(2, 1)], &hard_state(1, 1));
     records.apply(40, &transaction(40));
+
     let mut received = Snapshot::default();
     received.set_data(snapshot::pack(&records).expect("small").into());
     received.mut_metadata().index = 40;
     received.mut_metadata().term = 3;
     received.mut_metadata().mut_conf_state().voters = vec![1, 2, 4];
+
     let batch = Batch {
         snapshot: Some(&received),
         entries: &[entry(41, 3)],
@@ -187,14 +195,17 @@ fn a_folder_serves_one_process_and_only_its_own_node() {
     node.section.node = NodeId(2);
     let text = refusal(&node);
     assert!(text.contains("belongs to node n1") && text.contains("n2"), "{text}");
+
     let cluster = RaftOptions { cluster_id: "other".into(), ..options(dir.path()) };
     let text = refusal(&cluster);
     assert!(text.contains("`test`") && text.contains("`other`"), "{text}");
+
     let mut fewer = options(dir.path());
     fewer.section.members.pop();
     let text = refusal(&fewer);
     assert!(text.contains("n1, n2, n3") && text.contains("says n1, n2:"), "{text}");
-    // A moved member is no other member.
+
+    // A member with a new address is still the same member.
     let mut moved = options(dir.path());
     moved.section.members[2].address = "127.0.0.1:9999".parse().expect("an address");
     assert!(LogStore::open(&moved).is_ok());
@@ -207,9 +218,10 @@ fn a_damaged_file_is_an_error() {
     let entries: Vec<_> = (1..=200).map(|index| entry(index, 1)).collect();
     append(&mut store, &entries, &hard_state(1, 200));
     drop(store);
+
     let file = dir.path().join("raft.redb");
     let intact = std::fs::read(&file).expect("readable");
-    // The text of an entry, in every copy of its page.
+    // Corrupt one entry's content in every copy of its page.
     let needle = b"000150";
     let places: Vec<_> =
         intact.windows(needle.len()).enumerate().filter(|(_, w)| w == needle).collect();
@@ -217,6 +229,7 @@ fn a_damaged_file_is_an_error() {
     let mut damaged = intact.clone();
     places.iter().for_each(|(place, _)| damaged[*place] ^= 0xff);
     std::fs::write(&file, damaged).expect("writable");
+
     let Err(error) = LogStore::open(&options(dir.path())) else { panic!("opened a damaged log") };
     assert!(matches!(error, FolderError::Database { .. }), "{error}");
 }
@@ -233,9 +246,10 @@ fn random_histories_equal_their_model() {
                 .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) % below
         };
+
         let dir = tempfile::tempdir().expect("a folder");
         let (mut store, mut records) = open(dir.path());
-        // Model: the terms of all entries ever agreed on, what is truncated and what is applied.
+        // The model holds the term of every entry, plus the truncated and applied indexes.
         let (mut log, mut truncated, mut applied, mut term) = (vec![0_u64], 0_u64, 0_u64, 1_u64);
         for _ in 0..60 {
             match draw(4) {
@@ -271,7 +285,8 @@ fn random_histories_equal_their_model() {
                     store = reopened;
                     assert_eq!(store.snapshot_position(), at_snapshot);
                     assert_eq!(restored.applied(), at_snapshot.index);
-                    // The log brings back what was applied since.
+
+                    // Replaying the log restores everything applied since the snapshot.
                     let mut replayed = restored;
                     let from = at_snapshot.index + 1;
                     let range =
@@ -284,6 +299,7 @@ fn random_histories_equal_their_model() {
                     assert_eq!(replayed.snapshot(), records.snapshot());
                 }
             }
+
             let model = (truncated + 1..log.len() as u64).map(|index| (index, log[index as usize]));
             assert_eq!(terms(&store), model.collect::<Vec<_>>());
         }
@@ -295,12 +311,14 @@ fn random_histories_equal_their_model() {
 fn a_folder_of_an_earlier_version_is_refused() {
     let dir = tempfile::tempdir().expect("a folder");
     drop(open(dir.path()));
+
     let database = redb::Database::open(dir.path().join("raft.redb")).expect("opens");
     let change = database.begin_write().expect("begins");
     let earlier = 2_u64.to_le_bytes();
     change.open_table(META).expect("a table").insert("format", &earlier[..]).expect("written");
     change.commit().expect("written");
     drop(database);
+
     let error = LogStore::open(&options(dir.path())).err().expect("refused").to_string();
     assert!(error.contains("has format 2, but this release reads formats 1, 3 and 4"), "{error}");
 }

@@ -1,7 +1,7 @@
 //! Sends messages to the peers: one task and one stream per peer, which reconnects after an error.
 //!
-//! Messages can be lost. raft-rs is told, and repeats them. The stream shows the cluster token and the
-//! identity of this node's folder.
+//! Messages can be lost, in which case raft-rs is notified and resends them. Each stream presents
+//! the cluster token and this node's folder identity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,17 +25,16 @@ use super::outbox::Outbox;
 use super::service::{FOLDER_KEY, FRAME_BYTES_MAX, SENDER_KEY, Sender};
 use crate::rpc::token::is_retired;
 
-/// Pause after the first failure.
 const RETRY_MIN: Duration = Duration::from_millis(50);
-/// Longest pause between two attempts.
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// After a stream that lasted this long, the next pause is short again.
+/// A stream that lasts this long resets the backoff.
 const HEALTHY: Duration = Duration::from_secs(1);
 
-/// How long a coordinator that starts waits for the others to check its token.
+/// How long a starting coordinator waits for its peers to check its token.
 const CHECK_WAIT: Duration = Duration::from_secs(1);
 
-/// Asks the other coordinators, with a stream that has no message. One that was down cannot know it from its own records.
+/// Returns whether any peer rejects `token` as retired, by opening an empty stream to each. A
+/// coordinator that was down cannot know this from its own records.
 pub(crate) async fn is_token_retired(config: &ClusterConfig, token: &Secret) -> bool {
     let mut asked = Vec::new();
     for member in &config.coordinator.members {
@@ -50,6 +49,7 @@ pub(crate) async fn is_token_retired(config: &ClusterConfig, token: &Secret) -> 
             client.step(request).await.err()
         }));
     }
+
     let answers = join_all(asked).await;
     answers.iter().flatten().flatten().any(is_retired)
 }
@@ -61,11 +61,11 @@ pub(super) struct Transport {
     peers: BTreeMap<u64, (Arc<Outbox>, AbortOnDropHandle<()>)>,
 }
 
-/// This node.
+/// The details of this node that every peer connection needs.
 struct Own {
     options: RaftOptions,
     shared: Arc<Shared>,
-    /// The identity of its folder.
+    /// This node's folder identity.
     identity: u64,
 }
 
@@ -79,7 +79,7 @@ impl Transport {
         Self { own: Arc::new(Own { options, shared, identity }), runtime, peers: BTreeMap::new() }
     }
 
-    /// The messages that wait for a peer.
+    /// Returns a peer's outbox, and starts its sender task on first use.
     pub(super) fn outbox(&mut self, to: u64) -> &Outbox {
         let (outbox, _) = self.peers.entry(to).or_insert_with(|| {
             let (own, outbox) = (Arc::clone(&self.own), Arc::new(Outbox::default()));
@@ -99,7 +99,7 @@ impl Transport {
     }
 }
 
-/// One peer, and what is needed to send messages to it.
+/// Sends the messages in one peer's outbox.
 struct Peer {
     from: NodeId,
     to: NodeId,
@@ -111,9 +111,10 @@ impl Peer {
     /// Sends until the task is aborted.
     async fn run(self) {
         let mut pause = RETRY_MIN;
-        // The same failure is logged only once, because a peer may be down for days.
+        // Log a repeated failure only once, because a peer may be down for days.
         let mut last_failure = String::new();
         let mut refusals = 0;
+
         loop {
             self.outbox.filled().await;
             let started = Instant::now();
@@ -121,6 +122,7 @@ impl Peer {
                 Ok(()) => Status::unavailable("the peer ended the stream"),
                 Err(status) => status,
             };
+
             refusals = if status.code() == Code::Unauthenticated { refusals + 1 } else { 0 };
             if status.code() == Code::DataLoss {
                 self.outbox.refuse_folder(status.message().to_owned());
@@ -128,16 +130,19 @@ impl Peer {
             if status.code() == Code::PermissionDenied {
                 return self.outbox.note_removal();
             }
+
             self.outbox.clear();
             if started.elapsed() >= HEALTHY {
                 pause = RETRY_MIN;
                 last_failure.clear();
             }
+
             let failure = format!("{:?}: {}", status.code(), status.message());
             if failure != last_failure {
                 tracing::warn!(node = %self.from, peer = %self.to, %failure, "cannot reach another coordinator");
                 last_failure = failure;
             }
+
             tokio::time::sleep(pause).await;
             pause = (2 * pause).min(RETRY_MAX);
         }
@@ -146,26 +151,32 @@ impl Peer {
     /// Sends messages until the connection fails. The result is `Ok` only if the peer closes the stream.
     async fn stream(&self, refusals: usize) -> Result<(), Status> {
         let Own { options, shared, identity } = &*self.own;
-        // The address, its name and the certificates may all have changed since the last attempt.
+        // The address, its DNS entry and the certificates may all have changed since the last
+        // attempt.
         let address = shared.address(self.to);
         let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
         let endpoint =
             endpoint(&address, &options.tls).map_err(|e| Status::from_error(e.into()))?;
         let channel = endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
         let mut client = RaftClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
-        // A peer that was down during a renewal knows only a former token, and learns the new one from this stream.
+
+        // Try each token in turn. A peer that was down during a renewal knows only an older one,
+        // and learns the new one from this stream.
         let tokens = options.keys.tokens();
         let shown = tokens.get(refusals % tokens.len().max(1));
         let token = shown
             .and_then(token_metadata)
             .ok_or_else(|| Status::internal("the cluster token cannot be sent"))?;
+
         let mut request = Request::new(self.frames());
         request.metadata_mut().insert(TOKEN_KEY, token);
         request.metadata_mut().insert(FOLDER_KEY, (*identity).into());
         let sender = serde_json::to_vec(&Sender::of(shared, self.from)).unwrap_or_default();
         request.metadata_mut().insert_bin(SENDER_KEY, MetadataValue::from_bytes(&sender));
+
         let ended = client.step(request).await;
-        // It has missed the whole renewal, and no peer can tell it the new token any more.
+        // Even our newest token is retired: this node missed the whole renewal, and no peer can
+        // send it the new token.
         if ended.as_ref().is_err_and(is_retired) && shown == options.keys.tokens().first() {
             RaftHandle::new(Arc::clone(shared)).fail(TOKEN_RETIRED.to_owned());
         }

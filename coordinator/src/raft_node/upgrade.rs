@@ -1,10 +1,11 @@
-//! Finds out which release wrote a Raft folder, and upgrades the folder of an earlier one.
+//! Detects a Raft folder's format version, and upgrades folders from earlier releases.
 //!
 //! Invariants:
 //! - A database is first read into memory, because redb writes to every file that it opens or repairs. A folder that is
 //!   refused is therefore not changed.
-//! - The upgraded database is written under another name, read again and compared, and only then renamed. After a
-//!   crash at any moment, the folder has either the former database or the complete new one.
+//! - The upgraded database is written under a temporary name, read back and verified, and only then
+//!   renamed. After a crash at any point, the folder holds either the old database or the complete
+//!   new one.
 //! - Entries keep their indexes and terms, and the node keeps its vote and its identity. So the upgraded folders of a
 //!   group are still a group.
 
@@ -30,13 +31,15 @@ use super::storage::{KEY_TRUNCATED, Position, encode, position_bytes, read_log};
 
 /// The format of release ffd6ef9. Format 2 was never released.
 const FIRST_FORMAT: u64 = 1;
-/// The format of release 2e51e9c. Only the number changes, so that 2e51e9c refuses a folder with archived records.
+/// The format of release 2e51e9c. The upgrade changes only the version number, so that 2e51e9c
+/// refuses a folder with archived records.
 const FORMER_FORMAT: u64 = 3;
 
-/// Refuses a Raft folder whose format this release does not know. It changes nothing.
+/// Checks that this release supports a Raft folder's format, without modifying the folder.
 ///
 /// # Errors
-/// Only [`FolderError::Format`]. Other faults are reported when the coordinator starts.
+/// Returns only [`FolderError::UnsupportedFormat`]. Other problems are reported when the
+/// coordinator starts.
 pub fn check_format(path: &Path) -> Result<(), FolderError> {
     match read_copy(path) {
         Err(error @ FolderError::Format { .. }) => Err(error),
@@ -44,27 +47,29 @@ pub fn check_format(path: &Path) -> Result<(), FolderError> {
     }
 }
 
-/// Makes sure that the database in a locked folder has the present format, and that all its records can be read.
+/// Upgrades the database in a locked folder if needed, and checks that all its records can be read.
 pub(super) fn prepare(path: &Path, options: &RaftOptions) -> Result<(), FolderError> {
     let (copy, format) = read_copy(path)?;
     check_identity(&copy, path, options)?;
     if format == FORMAT {
         return replay(&copy, path).map(drop);
     }
+
     let unfinished = path.join(UNFINISHED_FILE);
-    // The database as it was before the upgrade. It stays until a user deletes it.
+    // The original database is kept here until a user deletes it.
     let former = path.join(format!("{DATABASE_FILE}.format{format}"));
     if let Err(cause) = upgrade(&copy, format, path, &unfinished, &former) {
-        // It may fill the disk. The next start removes it otherwise.
+        // The partial file may be filling the disk. If this fails, the next start removes it.
         let _ = remove(&unfinished);
         return Err(FolderError::Upgrade { found: format, cause: Box::new(cause) });
     }
+
     sync_folder(path)?;
     tracing::warn!(former = %former.display(), "upgraded the Raft folder from format {format} to {FORMAT}");
     Ok(())
 }
 
-/// A copy of the database in memory, and its format.
+/// Returns an in-memory copy of the database, and its format.
 fn read_copy(path: &Path) -> Result<(Database, u64), FolderError> {
     let file = path.join(DATABASE_FILE);
     let memory = read_file(&file).map_err(io("read", &file))?;
@@ -74,6 +79,7 @@ fn read_copy(path: &Path) -> Result<(Database, u64), FolderError> {
         let format = number(KEY_FORMAT, found.as_ref().map(|found| found.value()))?;
         Ok((copy, format))
     };
+
     match open().map_err(|cause| database_fault(path, cause))? {
         known @ (_, FIRST_FORMAT | FORMER_FORMAT | FORMAT) => Ok(known),
         (_, found) => Err(FolderError::Format { path: path.to_owned(), found }),
@@ -83,6 +89,7 @@ fn read_copy(path: &Path) -> Result<(Database, u64), FolderError> {
 fn read_file(path: &Path) -> std::io::Result<InMemoryBackend> {
     let (mut file, memory) = (File::open(path)?, InMemoryBackend::new());
     memory.set_len(file.metadata()?.len())?;
+
     let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
     loop {
         let length = file.read(&mut buffer)?;
@@ -98,7 +105,8 @@ fn unreadable(path: &Path, cause: impl ToString) -> FolderError {
     FolderError::Unreadable { path: path.to_owned(), cause: cause.to_string() }
 }
 
-/// The records after the last entry of a database in format 3 or 4. All of them can be read.
+/// Replays the whole log of a format 3 or 4 database, and checks that the resulting records can be
+/// read.
 fn replay(database: &Database, path: &Path) -> Result<Records, FolderError> {
     let (_, data, entries) = read_log(database).map_err(|cause| database_fault(path, cause))?;
     let records = data.map(|data| snapshot::unpack(&data)).transpose();
@@ -130,6 +138,7 @@ fn upgrade(
         FIRST_FORMAT => translate(data, &mut entries, path)?,
         _ => (data, replay(copy, path)?),
     };
+
     remove(unfinished)?;
     write(copy, unfinished, position, data, &entries).map_err(fault)?;
 
@@ -141,14 +150,15 @@ fn upgrade(
 
     let file = path.join(DATABASE_FILE);
     remove(former)?;
-    // A link needs no room, but not every file system has links.
+    // A hard link takes no space, but not every file system supports them.
     let copy = |_| fs::copy(&file, former).and_then(|_| File::open(former)?.sync_all());
     fs::hard_link(&file, former).or_else(copy).map_err(io("create", former))?;
     sync_folder(path)?;
     fs::rename(unfinished, &file).map_err(io("rename", unfinished))
 }
 
-/// Translates the entries in place. Returns the new snapshot, and the records that both must give together.
+/// Converts format 1 entries in place. Returns the converted snapshot, and the records that
+/// replaying both must produce.
 fn translate(
     data: Option<Vec<u8>>,
     entries: &mut [Entry],
@@ -161,19 +171,21 @@ fn translate(
         former = FormerRecords::restore(&plain).map_err(|cause| unreadable(path, cause))?;
         packed = Some(snapshot::pack(&records(&former)?).map_err(|cause| unreadable(path, cause))?);
     }
-    // A coordinator that was upgraded too late may have stored entries of an upgraded leader before it ended.
+
+    // A coordinator that was upgraded late may already have stored entries from an upgraded leader.
     let is_former = |entry: &&Entry| entry.data.is_empty() || FormerRecords::wrote(&entry.data);
     let (old, new) = entries.split_at_mut(entries.iter().take_while(is_former).count());
     for entry in old.iter_mut().filter(|entry| !entry.data.is_empty()) {
         let fault = |cause| unreadable(path, format!("log entry {}: {cause}", entry.index));
         entry.data = former.apply(entry.index, &entry.data).map_err(fault)?.encode().into();
     }
+
     let mut expected = records(&former)?;
     apply(&mut expected, new, path)?;
     Ok((packed, expected))
 }
 
-/// Writes a database with this snapshot and these entries, and with everything else from `former`.
+/// Writes a database with this snapshot and these entries, copying everything else from `source`.
 fn write(
     former: &Database,
     file: &Path,
@@ -193,15 +205,18 @@ fn write(
         // Entries inside the snapshot cannot be translated without the records before them. A follower that needs
         // them gets the snapshot.
         meta.insert(KEY_TRUNCATED, position_bytes(snapshot).as_slice())?;
+
         let mut peers = transaction.open_table(PEERS)?;
         for row in former.open_table(PEERS)?.iter()? {
             let (peer, identity) = row?;
             peers.insert(peer.value(), identity.value())?;
         }
+
         let mut snapshots = transaction.open_table(SNAPSHOT)?;
         if let Some(data) = data {
             snapshots.insert(SNAPSHOT_ROW, data.as_slice())?;
         }
+
         let mut log = transaction.open_table(LOG)?;
         for (index, bytes) in encode(entries)? {
             log.insert(index, bytes.as_slice())?;

@@ -1,7 +1,8 @@
-//! Sends a client the changes of records after a version, until it leaves or this coordinator no longer leads.
+//! Streams record changes after a given version to a client, until it disconnects or this
+//! coordinator loses leadership.
 //!
-//! The journal says which records were written, and their present state is sent. So a slow client skips states, and
-//! nothing is queued for it.
+//! The change log only identifies the changed records, and their current state is sent. A slow
+//! client therefore skips intermediate states, and nothing is queued for it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,14 +21,14 @@ use crate::raft_node::RaftHandle;
 use crate::rpc::reply::{recorded, to_json};
 use crate::rpc::status::leadership_lost;
 
-/// Writes that are looked at in one go.
 const WRITES_MAX: usize = 1_000;
-/// Shortest time between two looks at a busy cluster.
+/// Limits how often the change log is scanned on a busy cluster.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How often a client without changes is told the version, so that it does not get too old.
+/// How often a client with no matching changes is sent the current version, so that its resume
+/// point stays recent.
 const VERSION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The stream. It only ends with an error.
+/// Returns the change stream, which ends only with an error.
 pub(crate) fn changes(
     raft: RaftHandle,
     index: Index,
@@ -43,6 +44,7 @@ pub(crate) fn changes(
             "cannot watch from version {after}, because the cluster has only reached {applied}: list the records again"
         )));
     }
+
     let watch = Watch { kinds, id, after };
     let watcher =
         Watcher { raft, index, rights, watch, due: BTreeSet::new(), due_until: after, told: None };
@@ -57,10 +59,11 @@ struct Watcher {
     raft: RaftHandle,
     index: Index,
     rights: Rights,
-    /// The client has all changes up to its `after`.
+    /// The client's request. All changes up to `watch.after` have been sent.
     watch: Watch,
-    /// The records that are still to be sent, and the version that the client has then.
+    /// The changed records that have not been sent yet.
     due: BTreeSet<RecordKey>,
+    /// The version that the client reaches once `pending` is sent.
     due_until: u64,
     /// When the last message was sent.
     told: Option<Instant>,
@@ -80,15 +83,18 @@ impl Watcher {
             {
                 break;
             }
+
             if self.due_until == until {
                 applied.changed().await.map_err(|_| leadership_lost())?;
                 sleep(PAUSE).await;
             }
         }
+
         let (records, index, mut due) =
             (self.raft.records(), self.index.clone(), std::mem::take(&mut self.due));
         let gone = due.iter().filter(|key| records.get_live(&key.kind, &key.id).is_none());
         index.reach(needed(&records, &Vec::from_iter(gone.map(|key| key.kind.as_str())))).await?;
+
         let (rights, is_one) = (self.rights.clone(), self.watch.id.is_some());
         let read = move || {
             let (mut json, mut bytes) = (Vec::new(), 0);
@@ -96,12 +102,14 @@ impl Watcher {
                 && let Some(key) = due.pop_first()
             {
                 let mut found = index.present(&records, &key)?;
-                // Who waits for one record is told that it is gone: another project has taken its id.
+                // Hide records that the caller may not see. A client watching just this record sees
+                // a deletion, since another project has taken its id.
                 if found.take_if(|it| !rights.sees(&records, &key.kind, &it.json)).is_some()
                     && !is_one
                 {
                     continue;
                 }
+
                 let record = found.as_ref().map(recorded).transpose()?.map(|it| it.record);
                 let change = to_json(&Change { kind: key.kind, id: key.id, record })?;
                 let change = super::short_names::shorten(&rights, change);
@@ -110,6 +118,7 @@ impl Watcher {
             }
             Ok((json, due))
         };
+
         let changes_json;
         (changes_json, self.due) = blocking(read).await?;
         if self.due.is_empty() {
@@ -131,7 +140,7 @@ impl Watcher {
                 };
                 (self.due, self.due_until) = (keys.filter(is_watched).collect(), written.version);
             }
-            // The present state of one record is all that its watcher can have missed.
+            // A watcher of a single record needs only that record's current state.
             (_, Some(id)) => {
                 (self.due, self.due_until) =
                     (kinds.iter().map(|kind| RecordKey::new(kind, id)).collect(), until);

@@ -1,5 +1,5 @@
-//! The gRPC service for clients. Every coordinator answers, and forwards the calls to the leader if
-//! necessary.
+//! The gRPC service for clients. Every coordinator accepts calls, and forwards them to the leader
+//! if necessary.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::rpc::former;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::reply::find_any;
 
-/// The service.
+/// Implements the `Cluster` gRPC service.
 pub(crate) struct ClusterService {
     pub(crate) entrance: Entrance,
     pub(crate) forwarder: Forwarder,
@@ -60,7 +60,8 @@ impl ClusterService {
         Ok(rights)
     }
 
-    /// Takes the points out of a request that its caller may not log. Returns the reasons, by the places of their runs.
+    /// Removes the points that the caller may not log. Returns the refusals, each with its run's
+    /// index in the request.
     fn sift(
         &self,
         caller: &Caller,
@@ -68,6 +69,7 @@ impl ClusterService {
     ) -> Result<Vec<(u32, pb::Refusal)>, Status> {
         const WHAT: &str = "log-points";
         let (rights, records) = (self.entrance.rights(caller, WHAT)?, self.entrance.raft.records());
+
         let mut refusals = Vec::new();
         for (place, pb::RunPoints { run, points }) in (0..).zip(&mut request.runs) {
             let action = Action::Workload(Role::Member, run);
@@ -77,6 +79,7 @@ impl ClusterService {
                 true => Err(Status::not_found(format!("no run `{run:.80}`"))),
                 false => self.entrance.allow(&rights, &records, WHAT, action),
             };
+
             match checked {
                 Ok(()) if caller.proof == Proof::Token => {}
                 Ok(()) => {
@@ -107,6 +110,7 @@ impl Cluster for ClusterService {
         if request.get_ref().user.is_none() {
             return former::translate(self, request).await;
         }
+
         let caller = caller(&request)?;
         let here = |leadership, request| {
             self.commands.execute(&self.entrance, leadership, caller, request)
@@ -124,6 +128,7 @@ impl Cluster for ClusterService {
         let there = async |mut rpc: ClusterClient<Channel>, request| {
             Ok(rpc.logs(request).await?.map(|lines| Box::pin(lines) as Items<_>))
         };
+
         self.forwarder.answer(request, here, there).await
     }
 
@@ -137,6 +142,7 @@ impl Cluster for ClusterService {
         let there = async |mut rpc: ClusterClient<Channel>, request| {
             Ok(rpc.watch(request).await?.map(|events| Box::pin(events) as Items<_>))
         };
+
         self.forwarder.answer(request, here, there).await
     }
 
@@ -156,6 +162,7 @@ impl Cluster for ClusterService {
         let there = async |mut rpc: ClusterClient<Channel>, request| {
             Ok(rpc.metrics(request).await?.map(|frames| Box::pin(frames) as Items<_>))
         };
+
         self.forwarder.answer(request, here, there).await
     }
 
@@ -187,10 +194,12 @@ impl Cluster for ClusterService {
     ) -> Reply<Items<pb::ExecuteReply>> {
         let caller = caller(&request)?;
         let leadership = self.forwarder.leaderships.borrow().clone();
-        // The other coordinator then makes a call, which waits for an election.
+        // On an empty stream, the calling coordinator falls back to a unary call, which waits for
+        // an election.
         let Some(leadership) = leadership else {
             return Ok(Response::new(Box::pin(futures::stream::empty())));
         };
+
         let rights = self.administrator(&caller, "features")?;
         let (entrance, requests) = (self.entrance.clone(), request.into_inner());
         let replies = crate::features::answer_stream(entrance, caller, leadership, requests);
@@ -202,16 +211,18 @@ impl Cluster for ClusterService {
         let here = async |leadership: Leadership, mut request: pb::ChangesRequest| {
             let (raft, index) = (self.commands.raft.clone(), self.commands.index.clone());
             let (rights, records) = (self.entrance.rights(&caller, "changes")?, raft.records());
+
             if let ([kind], Some(id)) = (&request.kinds[..], &mut request.id)
                 && !api::Spec::KINDS.contains(&kind.as_str())
             {
                 *id = match rights.id_of(&records, kind, id) {
-                    // The caller's own record would get this one.
+                    // Watch the id that the record would get in the caller's project.
                     Err(Refusal::NotFound(_)) => full_name::of(kind, id, rights.project()),
                     Ok(found) if found.contains(full_name::MARK) => found,
                     found => found.map(|_| id.clone()).map_err(super::status::refused)?,
                 };
             }
+
             for (kind, id) in request.kinds.iter().zip(request.id.iter().cycle()) {
                 if !rights.is_administrator && records.get(kind, id).is_some() {
                     self.entrance.allow(
@@ -222,19 +233,23 @@ impl Cluster for ClusterService {
                     )?;
                 }
             }
+
             let changes = changes(raft, index, leadership.over, rights.clone(), request)?;
             Ok(self.entrance.guard(rights, "changes", changes))
         };
         let there = async |mut rpc: ClusterClient<Channel>, request| {
             Ok(rpc.changes(request).await?.map(|changes| Box::pin(changes) as Items<_>))
         };
+
         self.forwarder.answer(request, here, there).await
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusReply> {
-        // Clients connect with this, also to a coordinator that does not know the projects yet.
+        // Ignore the project: clients use this call to connect, even to a coordinator that does not
+        // know the projects yet.
         let caller = Caller { project: String::new(), ..caller(&request)? };
         let rights = self.entrance.rights(&caller, "status")?;
+
         let (mut hosts_json, mut open_buckets, mut buckets_error) =
             (Vec::new(), Vec::new(), String::new());
         if request.get_ref().ask_hosts && rights.is_administrator {
@@ -244,11 +259,13 @@ impl Cluster for ClusterService {
                 self.hosts.open_buckets(Arc::clone(&records))
             );
         }
+
         let peers: &Arc<_> = &self.forwarder.peers;
         let answering = match request.get_ref().ask_members {
             true => peers.answering().await,
             false => Vec::new(),
         };
+
         let status = self.forwarder.raft.status();
         let (group, needed) = (peers.raft.members(), peers.raft.records().head().needed);
         let members = group.seats.iter().map(|member| pb::Member {
@@ -257,6 +274,7 @@ impl Cluster for ClusterService {
             answers: answering.contains(&member.node),
             is_joining: !member.votes,
         });
+
         Ok(Response::new(pb::StatusReply {
             node: status.node.0,
             leader: status.leader.map_or(0, |leader| leader.0),

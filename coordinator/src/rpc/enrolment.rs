@@ -1,5 +1,5 @@
-//! Gives hosts with an invitation what a worker needs: an identity of its own, or else the cluster's token. All other
-//! services ask for one of these.
+//! Lets a host exchange an invitation for worker credentials: either its own identity or the
+//! cluster token. All other services require one of these.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,14 +22,13 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::rpc::cluster_service::ClusterService;
 
-/// The digits of a hash.
 const HASH_DIGITS: usize = 64;
 
 pub(crate) struct EnrolmentService {
     pub(crate) keys: SigningKeys,
     pub(crate) config: ClusterConfig,
     pub(crate) audit: Sink,
-    /// The leader counts the uses.
+    /// Sends commands to the leader, which counts each invitation's uses.
     pub(crate) cluster: Arc<ClusterService>,
 }
 
@@ -45,6 +44,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
     ) -> Result<Response<pb::JoinReply>, Status> {
         let host = Caller::default().at(Front::Cluster, gate::address(request.extensions()));
         let request = request.into_inner();
+
         let pass = self.keys.tokens().iter().find_map(|it| open_secret(it, EXPIRY, &request.pass));
         let pass = pass.as_ref().map_or("", Secret::reveal);
         let (expires, id) = pass.split_once(' ').unwrap_or((pass, ""));
@@ -55,6 +55,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
             }
             Some(_) => {}
         }
+
         let invitation = match id {
             "" => None,
             id => Some(self.invitation(id).await?),
@@ -76,6 +77,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
                 (self.with_token()?, "token".to_owned())
             }
         };
+
         let json = serde_json::to_vec(&settings).map_err(|it| Status::internal(it.to_string()))?;
         self.audit.changed(&host, "join", &given);
         Ok(Response::new(pb::JoinReply { json }))
@@ -86,8 +88,9 @@ impl EnrolmentService {
     fn with_token(&self) -> Result<WorkerSettings, Status> {
         let mut config = self.config.clone();
         config.store.uri = config.store_uri();
-        // Only coordinators need its secret.
+        // Only coordinators need the OpenID secret.
         config.openid = api::config::OpenIdSection::default();
+
         let read = |path: &PathBuf| {
             let text = std::fs::read_to_string(path).map(Secret::new);
             text.map_err(|error| Status::internal(format!("`{}`: {error}", path.display())))
@@ -97,10 +100,12 @@ impl EnrolmentService {
             true => Some([read(&tls.ca)?, read(&tls.certificate)?, read(&tls.key)?]),
             false => None,
         };
+
         Ok(WorkerSettings { token: self.keys.token(), sealed_tls: None, tls, config })
     }
 
-    /// Only the sections that a worker reads. The others can have secrets.
+    /// Returns the settings for a worker with its own identity. Includes only the config sections
+    /// that workers read, because the others can contain secrets.
     fn without_token(&self, issued: Option<Issued>) -> WorkerSettings {
         let ClusterConfig { cluster, coordinator, worker, mut store, serve, .. } =
             self.config.clone();
@@ -108,6 +113,7 @@ impl EnrolmentService {
         if !store.s3.role.is_empty() {
             store.s3 = store.s3.without_keys(None);
         }
+
         let config = ClusterConfig {
             cluster,
             coordinator,
@@ -133,9 +139,10 @@ impl EnrolmentService {
                 "this host has an earlier release, which needs the token: upgrade it",
             )
         })?;
+
         let mut certificates = invitation.spec.certificates.clone().into_iter();
         match self.get::<WorkerIdentity>(name.as_str()).await? {
-            // The answer to its first request was lost.
+            // The host is retrying, because the response to its first request was lost.
             Some(known) if known.spec.present.key == request.key_hash => {
                 return Ok(certificates.find(|it| it.hash == known.spec.present.certificate));
             }
@@ -146,6 +153,7 @@ impl EnrolmentService {
             }
             None => {}
         }
+
         let id = invitation.id.clone();
         let issued = certificates.nth(self.count(invitation).await? as usize);
         let certificate = issued.as_ref().map(|it| it.hash.clone()).unwrap_or_default();
@@ -156,7 +164,8 @@ impl EnrolmentService {
         Ok(issued)
     }
 
-    /// Takes one use, and returns its number. Of hosts that join at the same time, the others try again.
+    /// Consumes one use of an invitation and returns that use's index. Retries if another host
+    /// joins at the same time.
     async fn count(&self, mut invitation: RecordOf<Invitation>) -> Result<u32, Status> {
         loop {
             let InvitationSpec { uses, used, .. } = invitation.spec;
@@ -164,11 +173,13 @@ impl EnrolmentService {
                 let hosts = api::count(uses, "host");
                 return Err(refuse(&format!("the invitation was for {hosts}, and is used up")));
             }
+
             invitation.spec.used += 1;
             let (name, revision) = (invitation.name.clone(), invitation.revision);
             let apply = Apply::new(Invitation::NAME, name, json!(invitation.spec));
             let apply = Apply { expected: Expected::Revision(revision), ..apply };
             let Err(status) = self.execute(Command::Apply(apply)).await else { return Ok(used) };
+
             invitation = self.invitation(&invitation.id).await?;
             if invitation.revision == revision {
                 return Err(status);
@@ -187,6 +198,7 @@ impl EnrolmentService {
             Err(status) if status.code() == Code::NotFound => return Ok(None),
             json => json?,
         };
+
         let found: Listed<RecordOf<K>> =
             serde_json::from_slice(&json).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Some(found.record).filter(|it| it.desired == Desired::Running))

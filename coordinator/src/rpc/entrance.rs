@@ -1,7 +1,9 @@
-//! The entrance of the gRPC service for clients: who calls, and whether it may. Every refusal here goes to the audit log.
+//! Authenticates and authorizes calls to the client gRPC service. Every refusal here goes to the
+//! audit log.
 //!
-//! Any coordinator checks the secret, and passes the caller on. The one that answers checks the rights, so a key holds from the
-//! moment of its creation to that of its revocation.
+//! The coordinator that receives a call verifies the credential, and forwards the caller's
+//! identity. The coordinator that handles the call checks the permissions, so a key is valid
+//! exactly from its creation until its revocation.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -16,7 +18,7 @@ use api::protocol::query::Listed;
 use api::spec::command::GIT_SECRET;
 use axum::extract::ConnectInfo;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::feature_group::{FeatureGroup, Request as Asked, name_of};
+use coordinator_core::kinds::feature_group::{self, FeatureGroup, name_of};
 use coordinator_core::kinds::team::Key;
 use coordinator_core::rights::{Action, Denied, Meaning, Rights};
 use coordinator_core::{Millis, RecordKey, Records};
@@ -33,23 +35,23 @@ use crate::rpc::peers::FORWARDED_KEY;
 use crate::rpc::status::refused;
 use crate::rpc::token::{self, TokenCheck};
 
-/// Longest name of a user.
+/// Longer user names are truncated.
 pub(crate) const USER_CHARS_MAX: usize = 128;
-/// A stream sends nothing later than this after its caller has lost a right.
+/// A stream stops sending at most this long after its caller loses a permission.
 const RECHECK: Duration = Duration::from_secs(1);
 
-/// The answer of a method that streams.
+/// The response of a streaming method.
 pub(crate) type Items<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The entrance; cheap to clone.
+/// Identifies callers and checks their permissions. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Entrance {
     pub(crate) token: TokenCheck,
-    /// Whether the cluster has certificates. Then the token only counts with one of them.
+    /// With TLS, the cluster token is accepted only together with a cluster certificate.
     pub(crate) has_tls: bool,
     pub(crate) raft: RaftHandle,
     pub(crate) audit: Sink,
-    /// The address of the store.
+    /// The URI of the object store.
     pub(crate) store_uri: String,
 }
 
@@ -60,18 +62,21 @@ impl Interceptor for Entrance {
             let unknown = Caller::default().at(Front::CommandLine, peer);
             self.audit.refused(&unknown, "authenticate", "", status.message());
         })?;
-        // Only a coordinator forwards. A user who says so must not lose its address.
+
+        // Trust the forwarding header only with the cluster token, so that users cannot use it to
+        // hide their address.
         let shown = request.metadata().get(TOKEN_KEY);
         let is_forwarded = request.metadata().contains_key(FORWARDED_KEY)
             && shown.is_some_and(|it| self.token.accepts(it.as_bytes()));
         let is_direct = caller.front == Front::CommandLine && !is_forwarded;
         let address = caller.address.or(peer.filter(|_| is_direct));
+
         request.extensions_mut().insert(Caller { address, ..caller });
         Ok(request)
     }
 }
 
-/// The caller of a request that has passed the entrance.
+/// Returns the caller of an authenticated request.
 pub(crate) fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Status::unauthenticated("the request has no caller"))
@@ -85,16 +90,19 @@ impl Entrance {
         let named = named
             .map_err(|_| Status::invalid_argument("the caller of the request cannot be read"))?;
         let named = named.unwrap_or_else(|| Caller::token(""));
+
         if self.token.accepts(shown.as_bytes()) {
             if self.has_tls && request.extensions().get::<Certified>().is_none() {
                 return Err(token::uncertified());
             }
             return Ok(Caller { user: named.user.chars().take(USER_CHARS_MAX).collect(), ..named });
         }
+
         if let Some(claim) = Claim::of(request) {
             claim.check(&self.raft.records())?;
             return Ok(Caller { proof: Proof::Worker(claim.worker), ..Caller::default() });
         }
+
         let text = shown.to_str().unwrap_or_default();
         match self.token.keys.verify(text).map(|it| it.caller()) {
             Some(own) => Ok(Caller {
@@ -109,7 +117,8 @@ impl Entrance {
         }
     }
 
-    /// Notes a refusal. `what`: the command or the method.
+    /// Writes a refusal to the audit log and returns it as a status. `operation` is the command or
+    /// method name.
     pub(crate) fn refuse(
         &self,
         caller: &Caller,
@@ -122,7 +131,7 @@ impl Entrance {
         refused(denied.into())
     }
 
-    /// The rights of a caller that is no key for an endpoint.
+    /// Returns a caller's permissions. Fails for keys that may only call an endpoint.
     pub(crate) fn rights(&self, caller: &Caller, what: &str) -> Result<Rights, Status> {
         let records = self.raft.records();
         let rights = Rights::of(&records, caller, Millis(api::now_ms()));
@@ -131,7 +140,7 @@ impl Entrance {
         Ok(rights)
     }
 
-    /// Decides about an action.
+    /// Checks that the caller may perform `action`.
     pub(crate) fn allow(
         &self,
         rights: &Rights,
@@ -141,6 +150,7 @@ impl Entrance {
     ) -> Result<(), Status> {
         let Err(denied) = rights.allow(records, action) else { return Ok(()) };
         records.sound().map_err(|fault| refused(fault.into()))?;
+
         let target = match action {
             Action::Record(_, kind, id) => format!("{kind}/{id}"),
             Action::Workload(_, id) => format!("run/{id}"),
@@ -149,7 +159,8 @@ impl Entrance {
         Err(self.refuse(&rights.caller, what, &target, denied))
     }
 
-    /// The record that a name means, if the caller may read it. Those of its own projects come first.
+    /// Resolves a name to a record that the caller may read. Records in the caller's own projects
+    /// take precedence.
     pub(crate) fn find(
         &self,
         rights: &Rights,
@@ -160,36 +171,40 @@ impl Entrance {
         let records = self.raft.records();
         let own = match rights.meaning(&records, kinds, name).map_err(refused)? {
             Meaning::In(project) => records.of_project(&project),
-            // Clients ask before they create a record.
+            // Report "not found" instead of a refusal, because clients look up a name before
+            // creating a record.
             Meaning::Foreign(text) if what == "get" || find(&rights.readable(&records)).is_ok() => {
                 return Err(Status::not_found(text));
             }
             Meaning::Foreign(_) | Meaning::Plain => rights.readable(&records),
         };
+
         let key = match find(&own) {
             Err(missing) if missing.code() == Code::NotFound && !rights.is_administrator => {
                 find(&records).map_err(|_| missing)?
             }
             found => found?,
         };
+
         self.allow(rights, &records, what, Action::Record(Role::Viewer, &key.kind, &key.id))?;
         Ok(key)
     }
 
-    /// Decides about a request for the values of a feature group.
+    /// Checks that the caller may read or write a feature group's values.
     pub(crate) fn allow_features(
         &self,
         rights: &Rights,
         group: &str,
-        request: &Asked,
+        request: &feature_group::Request,
     ) -> Result<(), Status> {
         let (records, name) = (self.raft.records(), name_of(group));
-        let writes = matches!(request, Asked::Write(_));
+        let writes = matches!(request, feature_group::Request::Write(_));
         if !rights.is_administrator && records.get_live(FeatureGroup::NAME, name.as_str()).is_none()
         {
             return Err(Status::not_found(format!("no feature group `{name}`")));
         }
-        // Every query begins with a flush, which changes no value.
+
+        // Viewers may flush, because every query starts with a flush, which changes no value.
         let role = if writes { Role::Member } else { Role::Viewer };
         self.allow(
             rights,
@@ -197,6 +212,7 @@ impl Entrance {
             "features",
             Action::Record(role, FeatureGroup::NAME, name.as_str()),
         )?;
+
         if writes && rights.caller.proof != Proof::Token {
             self.audit.counted(
                 &rights.caller,
@@ -207,7 +223,7 @@ impl Entrance {
         Ok(())
     }
 
-    /// A stream that ends when its caller can no longer read what it could at first.
+    /// Wraps a stream so that it fails once the caller loses any of its initial read access.
     pub(crate) fn guard<T: Send + 'static>(
         &self,
         first: Rights,
@@ -215,7 +231,8 @@ impl Entrance {
         items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Items<T> {
         if first.caller.proof == Proof::Token {
-            // It does not know which token its caller has shown. A client with the present one calls again.
+            // We do not know which token the caller used, so fail when any is retired. A client
+            // with the current token retries.
             let ring = self.token.keys.watch();
             let retired = move || ring.borrow().tokens.iter().filter(|it| it.is_retired).count();
             let at_first = retired();
@@ -224,6 +241,7 @@ impl Entrance {
                 false => Err(Status::unavailable("a token was retired: try again")),
             }));
         }
+
         let (entrance, mut checked) = (self.clone(), Instant::now());
         Box::pin(items.map(move |item| {
             if checked.elapsed() >= RECHECK {
@@ -239,7 +257,8 @@ impl Entrance {
         }))
     }
 
-    /// Encrypts a secret of a command or a webhook. The token also encrypts other things, such as invitations.
+    /// Encrypts a secret for a command or webhook. Names are restricted, because the token also
+    /// encrypts other data, such as invitations.
     pub(crate) fn seal(&self, project: &str, name: &str, value: &Secret) -> Result<String, Status> {
         let is_variable = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
         let is_address = name.starts_with(GIT_SECRET) || name.starts_with("webhook ");
@@ -249,16 +268,19 @@ impl Entrance {
                 name.escape_debug().to_string()
             )));
         }
+
         let long =
             || Status::invalid_argument(format!("the secret `{name:.80}` has more than 64 KiB"));
-        // Viewers can copy the result, so a worker opens it only for this project (`worker/src/tenant.rs`).
+        // Viewers can copy the ciphertext, so bind it to this project. Workers enforce that
+        // (`worker/src/tenant.rs`).
         let bound = Secret::new(format!("\0{project}\0{}", value.reveal()));
         let value = if name.starts_with("webhook ") { value } else { &bound };
         seal_secret(&self.token.keys.current(), name, value).ok_or_else(long)
     }
 
-    /// Checks the answer to a change, and adds the secret if it is a new key. A repeated request id is answered with the record
-    /// of the first request, whatever the second one asks.
+    /// Checks that the caller may see the response to a change, and adds the secret for a new key.
+    /// The check is needed because a repeated request id returns the first request's record,
+    /// whatever the second request says.
     pub(crate) fn answer(
         &self,
         rights: &Rights,
@@ -269,6 +291,7 @@ impl Entrance {
         if what == "delete" || (rights.is_administrator && !makes_key) {
             return Ok(json);
         }
+
         let internal = |error: serde_json::Error| Status::internal(error.to_string());
         let Listed::<&RawValue> { kind, record, .. } =
             serde_json::from_slice(&json).map_err(internal)?;
@@ -280,6 +303,7 @@ impl Entrance {
         if !makes_key {
             return Ok(json);
         }
+
         let mut answer: serde_json::Value = serde_json::from_slice(&json).map_err(internal)?;
         let key = answer["record"]["id"].as_str().and_then(|id| self.token.keys.credential(id));
         let key = key.ok_or_else(|| Status::internal("the new key has no id"))?;

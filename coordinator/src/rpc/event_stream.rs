@@ -1,4 +1,4 @@
-//! Sends the events of a job to a client that follows it, until the job has ended.
+//! Streams a job's events to a client until the job ends.
 
 use std::sync::Arc;
 
@@ -15,28 +15,31 @@ use crate::leader::watch::FeedReader;
 use crate::rpc::reply::find_any;
 use crate::rpc::status::leadership_lost;
 
-/// Largest number of events that wait for a slow client.
+/// The number of events buffered for a slow client.
 const EVENTS_MAX: usize = 64;
 
-/// Starts to send the events of a job. `records` returns the newest ones.
+/// Starts streaming a job's events, and returns the receiver.
 pub(crate) fn watch(
     leadership: &Leadership,
     records: impl Fn() -> Arc<Records>,
     job: &str,
 ) -> Result<mpsc::Receiver<Result<pb::JobEvent, Status>>, Status> {
-    let id = find_any(&records(), job)?.1.id;
+    let (_, workload, _) = find_any(&records(), job)?;
+    let id = workload.id;
+
     // The reader is created before the record is read, so that no change is missed.
     let reader = leadership.feeds.subscribe(&id);
     let (_, record, version) = find_any(&records(), &format!("@{id}"))?;
+
     let (sink, events) = mpsc::channel(EVENTS_MAX);
-    // As in the events that follow.
+    // Omit the tracking data, as later status events do.
     let status = JobStatus { tracking: Default::default(), ..record.status };
     let watcher = Watcher { reader, version, status, sink };
     tokio::spawn(watcher.run(leadership.over.clone()));
     Ok(events)
 }
 
-/// Sends the present status, the recent events and all new ones, until the job has ended.
+/// Sends the current status, the buffered events, and then new events until the job ends.
 struct Watcher {
     reader: FeedReader,
     version: u64,
@@ -62,12 +65,14 @@ impl Watcher {
         if !self.send(&current).await {
             return;
         }
+
         let mut sent_more = false;
         loop {
             let batch = self.reader.read();
             if batch.is_empty() {
                 if self.status.phase.is_terminal() {
-                    // The last event is always the final status, also after older events.
+                    // The stream always ends with the final status, even after replaying older
+                    // events.
                     if sent_more {
                         self.send(&JobEvent::Status(Box::new(self.status.clone()))).await;
                     }
@@ -76,9 +81,10 @@ impl Watcher {
                 self.reader.changed().await;
                 continue;
             }
+
             for entry in batch {
                 if let JobEvent::Status(status) = &*entry.event {
-                    // Older than the status that was sent first.
+                    // Skip statuses that are no newer than the one already sent.
                     if entry.version.is_some_and(|version| version <= self.version) {
                         continue;
                     }
@@ -89,6 +95,7 @@ impl Watcher {
                         continue;
                     }
                 }
+
                 sent_more = true;
                 if !self.send(&entry.event).await {
                     return;

@@ -1,5 +1,5 @@
-//! Clients of earlier releases: the commands of those up to 2e51e9c, which name no user, and the gRPC methods of ffd6ef9
-//! that `Execute` has replaced. Each method is one command.
+//! Supports clients of earlier releases. Releases up to 2e51e9c send commands without a user.
+//! Release ffd6ef9 calls separate gRPC methods, each of which maps to one `Execute` command.
 
 use api::caller::Caller;
 use api::protocol::command::{Command, Recorded};
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tonic::{Request, Response, Status};
 
-/// Executes a request that names no user, with the kinds and records of the release 2e51e9c.
+/// Executes a request without a user, translating record kinds and responses for release 2e51e9c.
 pub(crate) async fn translate(
     service: &impl Cluster,
     mut request: Request<pb::ExecuteRequest>,
@@ -25,23 +25,26 @@ pub(crate) async fn translate(
         command["kind"] = KIND_REPLICAS.into();
         asked.command_json = command.to_string().into_bytes();
     }
+
     let reply = service.execute(request).await?;
     let is_model = command["kind"] == KIND_MODEL || command["command"] == "register";
     if !is_model && command["kind"] != KIND_REPLICAS && command["spec"]["listen"].is_null() {
         return Ok(reply);
     }
+
     let translate = |mut found: Value| {
         match found.get_mut("record") {
             Some(record) if is_model => *record = model::former(record)?,
-            // They refuse a specification with further fields.
+            // Old clients reject a spec with unknown fields.
             Some(record) => record["spec"].as_object_mut()?.retain(|field, value| {
-                // They refuse 0 replicas, too.
+                // Old clients also reject 0 replicas.
                 ["name", "model", "listen", "replicas"].contains(&field.as_str()) && *value != 0
             }),
             None => {}
         }
         Some(found)
     };
+
     let answer = match serde_json::from_slice(&reply.get_ref().json).map_err(internal)? {
         Value::Array(all) => all.into_iter().filter_map(translate).collect(),
         one => translate(one).ok_or_else(|| Status::not_found("the model is not ready"))?,
@@ -52,15 +55,15 @@ pub(crate) async fn translate(
     }))
 }
 
-/// The service, with the caller of a method.
+/// The service and the caller of a legacy method.
 pub(crate) struct Called<'a, S>(&'a S, Caller);
 
-/// Takes a request apart.
+/// Splits a request into its call context and its message.
 pub(crate) fn called<S, T>(service: &S, request: Request<T>) -> Result<(Called<'_, S>, T), Status> {
     Ok((Called(service, super::entrance::caller(&request)?), request.into_inner()))
 }
 
-/// Executes a command as `Execute` does. Some of the methods had no request id.
+/// Runs a command through `Execute`. Generates a request id for the methods that have none.
 pub(crate) async fn execute<T: DeserializeOwned>(
     Called(service, caller): Called<'_, impl Cluster>,
     request_id: Option<String>,
@@ -77,7 +80,7 @@ fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-/// The command that submits a job or an endpoint.
+/// Builds the command that submits a job or an endpoint.
 pub(crate) fn submit<S: DeserializeOwned + Into<api::Spec>>(
     json: &[u8],
 ) -> Result<Command, Status> {
@@ -86,17 +89,16 @@ pub(crate) fn submit<S: DeserializeOwned + Into<api::Spec>>(
     Ok(Command::Submit { owner: String::new(), spec: spec.into() })
 }
 
-/// The name of a worker in a request.
 pub(crate) fn worker(name: &str) -> Result<Name, Status> {
     name.parse().map_err(|error| Status::invalid_argument(format!("worker: {error}")))
 }
 
-/// A worker in a reply.
+/// Encodes a worker in the legacy format.
 pub(crate) fn worker_json(view: &Value) -> Vec<u8> {
     retired::worker(view).to_string().into_bytes()
 }
 
-/// A record in a reply.
+/// Encodes a record in the legacy format.
 pub(crate) fn record(kind: &str, Recorded { version, record }: Recorded<Value>) -> pb::Record {
     let text = |key: &str| record[key].as_str();
     let checkpoint = || {
@@ -107,11 +109,12 @@ pub(crate) fn record(kind: &str, Recorded { version, record }: Recorded<Value>) 
         KIND_CHECKPOINT => checkpoint(),
         _ => text("id").or(text("name")).map(str::to_owned),
     };
+
     let json = retired::workload(&record).to_string().into_bytes();
     pb::Record { kind: kind.to_owned(), id: id.unwrap_or_default(), version, json }
 }
 
-/// Executes a command whose answer is one record of this kind.
+/// Executes a command that returns one record of this kind.
 pub(crate) async fn one(
     service: Called<'_, impl Cluster>,
     kind: &str,

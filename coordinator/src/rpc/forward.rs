@@ -1,5 +1,5 @@
-//! Forwards calls to the leader. If there is none, it waits for an election as long as a majority of the
-//! coordinators answers.
+//! Forwards calls to the leader. If there is no leader, a call waits for an election, as long as a
+//! majority of coordinators is reachable.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -16,12 +16,10 @@ use crate::leader::leadership::{Leadership, Leaderships};
 use crate::raft_node::RaftHandle;
 use crate::rpc::peers::{FORWARDED_KEY, Peers};
 
-/// Longest time to wait for an election.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);
-/// Time between two checks of the other coordinators.
 const MEMBERS_POLL: Duration = Duration::from_millis(500);
 
-/// Answers calls or forwards them.
+/// Routes each call to the leader, which may be this coordinator.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     pub(crate) leaderships: Leaderships,
@@ -29,14 +27,15 @@ pub(crate) struct Forwarder {
     pub(crate) raft: RaftHandle,
 }
 
-/// The coordinator that answers a call.
+/// Where a call is handled.
 enum Route {
     Here(Leadership),
     There(NodeId, ClusterClient<Channel>),
 }
 
 impl Forwarder {
-    /// Answers a request with `here` if this coordinator leads, and otherwise forwards it with `there`.
+    /// Calls `handle_locally` if this coordinator is the leader, and otherwise `forward` with a
+    /// client for the leader.
     pub(crate) async fn answer<Q, A, Here, There>(
         &self,
         request: Request<Q>,
@@ -48,9 +47,10 @@ impl Forwarder {
         There: Future<Output = Result<Response<A>, Status>>,
     {
         let was_forwarded = request.metadata().contains_key(FORWARDED_KEY);
-        // The coordinator's own requests have none.
+        // The coordinator's own requests have no caller.
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
+
         match self.route(was_forwarded).await? {
             Route::Here(leadership) => here(leadership, request).await.map(Response::new),
             Route::There(leader, rpc) => {
@@ -69,6 +69,7 @@ impl Forwarder {
                 if let Some(leadership) = leaderships.borrow_and_update().clone() {
                     return Ok(Route::Here(leadership));
                 }
+
                 let leader = status.borrow_and_update().leader;
                 if let Some(leader) = leader.filter(|leader| *leader != self.peers.node) {
                     if was_forwarded {
@@ -76,6 +77,7 @@ impl Forwarder {
                     }
                     return Ok(Route::There(leader, self.peers.client(leader)?));
                 }
+
                 let changed = tokio::select! {
                     changed = leaderships.changed() => changed,
                     changed = status.changed() => changed,
@@ -85,15 +87,16 @@ impl Forwarder {
                 }
             }
         };
+
         tokio::select! {
             biased;
-            found = found => found,
+            route = found => route,
             status = self.no_leader() => Err(status),
         }
     }
 
-    /// Waits for the answer of the leader. If the leader is lost, the client tries again as soon as there is a
-    /// new one, and gets an error at once if there can be none.
+    /// Waits for the leader's response. If the leader is lost, returns a retryable error as soon as
+    /// the leader changes, or fails immediately if no election is possible.
     async fn wait_for<A>(
         &self,
         leader: NodeId,
@@ -102,15 +105,17 @@ impl Forwarder {
         let mut status = self.raft.watch_status();
         let mut replaced = std::pin::pin!(status.wait_for(|now| now.leader != Some(leader)));
         let changed = || Status::unavailable("the leader was lost: try again");
+
         tokio::select! {
             biased;
             answer = answer => match answer {
-                // The error is local, and not an answer of the leader.
+                // A status with a source is a local transport error, not the leader's response.
                 Err(status) if status.source().is_some() => {}
                 answer => return answer,
             },
             _ = &mut replaced => return Err(changed()),
         }
+
         tokio::select! {
             biased;
             _ = replaced => Err(changed()),
@@ -118,7 +123,8 @@ impl Forwarder {
         }
     }
 
-    /// Returns why there is no leader: at once if no majority answers, else after `ELECTION_WAIT`.
+    /// Returns the reason why there is no leader: immediately if no majority is reachable, and
+    /// otherwise after `ELECTION_TIMEOUT`.
     async fn no_leader(&self) -> Status {
         let until = Instant::now() + ELECTION_WAIT;
         while Instant::now() < until {

@@ -1,6 +1,8 @@
-//! Examines this coordinator's host and those of its workers, for `cluster doctor`. The leader's decisions see nothing of it.
+//! Inspects the hosts of this coordinator and its workers for `cluster doctor`. The results do not
+//! affect the leader's decisions.
 //!
-//! The coordinator writes an object and each worker reads it. That shows that they have the same store, and may use it.
+//! The coordinator writes a probe object and each worker reads it, which shows that they all use
+//! the same store and can access it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,18 +20,18 @@ use store::{Buckets, Store};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Time for the workers to answer: longer than they wait for the store. Those of earlier releases never answer.
+/// Longer than the workers' own store timeout. Workers of earlier releases never respond.
 const WORKERS_WAIT: Duration = Duration::from_secs(15);
-/// Questions that can wait for a session.
+/// The number of probes that can be queued for a session.
 const QUESTIONS_MAX: usize = 8;
 
-/// Asks the workers, and collects their answers.
+/// Sends probes to the workers and collects their reports.
 pub(crate) struct Hosts {
     config: ClusterConfig,
     store: Store,
-    /// The key of the object, for every session.
+    /// Broadcasts each probe object's key to all worker sessions.
     pub(super) questions: broadcast::Sender<String>,
-    /// By these keys.
+    /// The report channels of running probes, by object key.
     waiting: Mutex<BTreeMap<String, mpsc::UnboundedSender<HostFacts>>>,
 }
 
@@ -39,16 +41,16 @@ impl Hosts {
         Self { config: config.clone(), store, questions, waiting: Mutex::default() }
     }
 
-    /// The key of the object by which workers recognise the store. `None`: this coordinator's store is no copy of the
-    /// cluster's, so it gets no mark.
+    /// Returns the key of the marker object by which workers recognise the store. Returns `None` if
+    /// the configured store is not a copy of the cluster's, and so has no marker.
     pub(super) fn store_mark(&self, records: &Records) -> Option<String> {
         let base = Base::of(records)?;
         Move::between(&base.uri, &self.config.store_uri()).is_none().then(|| base.mark_key())
     }
 
-    /// The facts as JSON: first those of this coordinator.
+    /// Returns a JSON report for each host, starting with this coordinator's.
     pub(super) async fn examine(self: &Arc<Self>, records: &Records) -> Vec<Vec<u8>> {
-        // It cleans up also if the caller leaves.
+        // Spawn a task, so that the probe is cleaned up even if the caller disconnects.
         let all = tokio::spawn(Arc::clone(self).ask(Base::of(records))).await.unwrap_or_default();
         all.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
     }
@@ -60,6 +62,7 @@ impl Hosts {
             Ok(written) => written.err().map(|error| error.to_string()),
             Err(_) => Some(format!("no answer within {} s", STORE_WAIT.as_secs())),
         };
+
         let is_written = error.is_none();
         if is_written {
             error = match timeout(STORE_WAIT, self.store.list("probe")).await {
@@ -69,28 +72,34 @@ impl Hosts {
                 Err(_) => Some(format!("no listing within {} s", STORE_WAIT.as_secs())),
             };
         }
+
         let (sender, mut answers) = mpsc::unbounded_channel();
         lock(&self.waiting).insert(key.clone(), sender);
         let asked = self.questions.send(key.clone()).unwrap_or(0);
+
         let (mut workers, deadline) = (Vec::new(), Instant::now() + WORKERS_WAIT);
         while workers.len() < asked
             && let Ok(Some(mut facts)) = timeout_at(deadline, answers.recv()).await
         {
             if !is_written {
-                // They had nothing to read.
+                // There was no probe object to read, so the worker's store result is meaningless.
                 (facts.store_uri, facts.store_error) = (String::new(), None);
             }
             workers.push(facts);
         }
+
         lock(&self.waiting).remove(&key);
         if is_written && let Ok(Err(error)) = timeout(STORE_WAIT, self.store.delete(&key)).await {
             tracing::warn!(%error, "cannot delete the object with which the store was tested");
         }
-        // A leader follows a copy of the store, so the records name another one only if this is none.
+
+        // The leader updates the records for a copied store, so a different URI there means that
+        // this store is not a copy.
         let uri = self.config.store_uri();
         let mistaken = base.and_then(|base| Move::between(&base.uri, &uri)).map(|it| {
             format!("the cluster's files are in `{}`, and this is no copy of that", it.from)
         });
+
         let own = move || HostFacts {
             lacks_landlock: !store::confined::is_available(),
             ..HostFacts::gather(&self.config, &uri, error.or(mistaken))
@@ -99,12 +108,14 @@ impl Hosts {
         own.into_iter().chain(workers).collect()
     }
 
-    /// The addresses of the buckets that the default project can use without a claim, or of all while roles are off. Then why
-    /// some may be missing, or nothing.
+    /// Returns the URIs of the buckets that the default project can use without claiming them, or
+    /// of all buckets if roles are disabled. Also returns why the list may be incomplete, or an
+    /// empty string.
     pub(super) async fn open_buckets(&self, records: Arc<Records>) -> (Vec<String>, String) {
         if team::is_strict(&records) {
             return Default::default();
         }
+
         let store = self.config.store_section();
         let (mut names, error) = match timeout(STORE_WAIT, Buckets::of(&store).names()).await {
             Ok(Ok(names)) => (names, String::new()),
@@ -113,9 +124,11 @@ impl Hosts {
             }
             Err(_) => (Default::default(), format!("no answer within {} s", STORE_WAIT.as_secs())),
         };
+
         let named = store.cloud_buckets.iter().chain([&store.uri]);
         let named = named.filter_map(|uri| uri.strip_prefix("s3://")?.split('/').next());
         names.extend(named.map(str::to_owned));
+
         let mut closed = places::all(&records);
         closed.push(places::plain(&store.uri));
         let shown = |name: String| {
@@ -127,6 +140,7 @@ impl Hosts {
             if is_claimed || !team::is_open(&records, &name) || closed.contains(&uri) {
                 return None;
             }
+
             let inside = format!("{uri}/");
             Some(
                 match Vec::from_iter(closed.iter().filter_map(|it| it.strip_prefix(&inside)))[..] {
@@ -136,14 +150,15 @@ impl Hosts {
                 },
             )
         };
+
         (names.into_iter().filter_map(shown).collect(), error)
     }
 
-    /// Takes the answer of a worker, which it has sent at `time_ms` by its clock.
+    /// Accepts a worker's report, which was sent at `time_ms` on the worker's clock.
     pub(super) fn answer(&self, key: &str, time_ms: u64, facts: HostFacts) {
         let ahead_ms = time_ms.wrapping_sub(api::now_ms()).cast_signed();
         if let Some(waiting) = lock(&self.waiting).get(key) {
-            // The time may be up.
+            // The probe may have timed out.
             let _ = waiting.send(HostFacts { ahead_ms, ..facts });
         }
     }

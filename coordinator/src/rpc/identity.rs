@@ -1,5 +1,5 @@
-//! Workers that have their own certificate and key instead of the token. They can open their session, and ask whether a
-//! workload has ended.
+//! Authenticates workers that have their own certificate and key instead of the cluster token. Such
+//! a worker can only open its session and check whether a workload has ended.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -25,20 +25,21 @@ use tracing::warn;
 
 use crate::rpc::status::refused;
 
-/// A session forgets the workloads that have left Raft when it knows so many more than Raft has records.
+/// A session prunes workloads that are no longer in Raft once its set exceeds the record count by
+/// this much.
 const FORMER_MAX: usize = 1024;
 
-/// What a caller has shown who says that it is a worker.
+/// The credentials presented by a caller that claims to be a worker.
 #[derive(Clone, Debug)]
 pub(crate) struct Claim {
     pub(crate) worker: Name,
     hashes: Hashes,
-    /// Those of which it is known to have had a task.
+    /// The workloads for which this worker is known to have had a task.
     workloads: Arc<Mutex<BTreeSet<Name>>>,
 }
 
 impl Claim {
-    /// `None`: the request does not have the key of a worker.
+    /// Returns `None` if the request carries no worker key.
     pub(crate) fn of<T>(request: &Request<T>) -> Option<Self> {
         let key = WorkerKey::parse(request.metadata().get(TOKEN_KEY)?.to_str().ok()?)?;
         let certificate = request.extensions().get::<WorkerCertificate>();
@@ -47,7 +48,7 @@ impl Claim {
         Some(Self { worker: key.worker, hashes, workloads: Arc::default() })
     }
 
-    /// Its record, if it is true.
+    /// Verifies the credentials and returns the worker's identity record.
     pub(crate) fn check(&self, records: &Records) -> Result<RecordOf<WorkerIdentity>, Status> {
         let name = &self.worker;
         let Some(found) = team::read::<WorkerIdentity>(records, name.as_str()) else {
@@ -58,6 +59,7 @@ impl Claim {
             status.metadata_mut().insert(REVOKED_KEY, MetadataValue::from_static("1"));
             return Err(status);
         };
+
         if !found.spec.accepts(&self.hashes) {
             let what = if found.spec.has_key(&self.hashes.key) { "certificate" } else { "key" };
             return Err(Status::unauthenticated(format!(
@@ -68,12 +70,13 @@ impl Claim {
         Ok(found)
     }
 
-    /// The leader gives it a task of this workload.
+    /// Records that the leader gave this worker a task of `workload`.
     pub(crate) fn give(&self, workload: &Name) {
         lock(&self.workloads).insert(workload.clone());
     }
 
-    /// Takes log lines and checkpoints of other workloads out of a message. The leader compares other reports with its placements.
+    /// Removes log lines and checkpoints for workloads that this worker does not run. The leader
+    /// checks other reports against its placements.
     pub(crate) fn confine(&self, message: &mut WorkerMessage, records: &Records) {
         match message {
             WorkerMessage::Logs { task, lines } if !self.has(&task.workload, records) => {
@@ -96,19 +99,21 @@ impl Claim {
                 found.and_then(|it| serde_json::from_slice::<Workload<IgnoredAny>>(&it.json).ok());
             found.is_some_and(|it| it.status.gang.iter().any(|place| place.worker == self.worker))
         };
+
         let mut known = lock(&self.workloads);
         if known.len() > records.count_all() + FORMER_MAX {
             let is_live =
                 |id: &str| Spec::KINDS.iter().any(|kind| records.get_live(kind, id).is_some());
             known.retain(|id| id == workload || is_live(id.as_str()));
         }
-        // An earlier session may have started it.
+
+        // The task may have been started in an earlier session.
         known.contains(workload)
             || (Spec::KINDS.into_iter().any(is_placed) && known.insert(workload.clone()))
     }
 
-    /// The jobs of a worker that cannot confine can read its key. So that key stays with the first project that it names.
-    /// Returns the command that records this.
+    /// Pins a worker's key to its first project if the worker cannot confine jobs, because those
+    /// jobs can read the key. Returns the command that records this.
     pub(crate) fn bind(
         &self,
         found: RecordOf<WorkerIdentity>,
@@ -125,12 +130,14 @@ impl Claim {
             None if !isolation.can_confine && isolation.project.is_some() => {}
             _ => return Ok(None),
         }
+
         let spec = json!(IdentitySpec { project: isolation.project.clone(), ..found.spec });
         let apply = Apply::new(WorkerIdentity::NAME, worker.clone(), spec);
         Ok(Some(Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply })))
     }
 
-    /// The command that drops its former files, if it has shown its new ones.
+    /// Returns the command that invalidates the worker's previous credentials, if it has presented
+    /// its new ones.
     pub(crate) fn end_renewal(&self, found: RecordOf<WorkerIdentity>) -> Option<Command> {
         found.spec.former.as_ref().filter(|_| found.spec.present == self.hashes)?;
         let spec = json!(IdentitySpec { former: None, ..found.spec });
@@ -139,13 +146,14 @@ impl Claim {
     }
 }
 
-/// How the credentials of its tasks name a worker. `claim`: that of its session. Empty: it has the token.
+/// Verifies a session's claim, and returns the label that identifies the worker in its tasks'
+/// credentials. The label is empty for a worker that uses the cluster token.
 pub(crate) fn label(claim: Option<&Claim>, records: &Records) -> Result<String, Status> {
     let found = claim.map(|claim| claim.check(records)).transpose()?;
     Ok(found.as_ref().map(WorkerIdentity::label).unwrap_or_default())
 }
 
-/// Whether a command can end the session of a worker.
+/// Returns whether a command could revoke a worker's identity, and so end its session.
 pub(crate) fn can_revoke(command: &Command) -> bool {
     match command {
         Command::Delete { kind, .. } | Command::Apply(Apply { kind, .. }) => {
@@ -155,17 +163,20 @@ pub(crate) fn can_revoke(command: &Command) -> bool {
     }
 }
 
-/// Answers a worker that wants to free the folder of a workload. It learns only the phase. `None`: it is another command.
+/// Handles the lookup that a worker makes before deleting a workload's folder, revealing only the
+/// phase and submission time. Returns `None` for any other command.
 pub(crate) fn answer(
     records: &Records,
     command: &Command,
 ) -> Option<Result<pb::ExecuteReply, Status>> {
     let Command::Get { kind, id } = command else { return None };
     let id = id.strip_prefix('@').filter(|_| Spec::KINDS.contains(&kind.as_str()))?;
+
     let found = records.read::<Workload<IgnoredAny>>(kind, id);
     if let Err(fault) = records.sound() {
         return Some(Err(refused(fault.into())));
     }
+
     Some(match found {
         Ok(Some((_, found))) => {
             let status =
@@ -192,6 +203,7 @@ mod tests {
             Claim { worker: name("w1"), hashes: Hashes::default(), workloads: Arc::default() };
         (0..FORMER_MAX).for_each(|number| claim.give(&name(&format!("former-{number}"))));
         claim.give(&name("own"));
+
         for (workload, expected) in [("own", 1), ("other", 0)] {
             let task =
                 TaskId { workload: name(workload), generation: Generation(1), rank: Rank(0) };
@@ -203,6 +215,7 @@ mod tests {
                 matches!(message, WorkerMessage::Logs { lines, .. } if lines.len() == expected)
             );
         }
+
         assert_eq!(*lock(&claim.workloads), BTreeSet::from([name("own")]));
     }
 }

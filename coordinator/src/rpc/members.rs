@@ -1,5 +1,5 @@
-//! Adds and removes coordinators, on the leader. Each call takes one step, and the client calls again until none is left. So a
-//! new leader goes on where the former one was lost.
+//! Adds and removes coordinators. Each call performs one step on the leader, and the client calls
+//! again until the change is done, so a new leader can continue where the previous one stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +16,11 @@ use crate::raft_node::{RaftHandle, pack_records};
 use crate::rpc::peers::Peers;
 use crate::rpc::status::{leadership_lost, refused};
 
-/// A coordinator that takes longer to answer does not count for a majority.
+/// A coordinator that responds more slowly does not count toward a majority.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
-/// Takes the next step. `note` gets a text about what it has changed.
+/// Performs the next step of a membership change. Calls `audit` with a description of any committed
+/// change.
 pub(crate) async fn change(
     peers: &Peers,
     store: &Store,
@@ -29,12 +30,14 @@ pub(crate) async fn change(
 ) -> Result<pb::ChangeMembersReply, Status> {
     let raft = &peers.raft;
     raft.confirm().await.map_err(|_| leadership_lost())?;
+
     let mut add = request.add.map(|new| member(peers, &new)).transpose()?;
     let (mut members, recorded) =
         (raft.members(), Members::of(&raft.records()).unwrap_or_default());
     for seat in &mut members.seats {
         let Some(Seat { node, address, .. }) = recorded.seat(seat.node) else { continue };
-        // The leader's cluster.toml may have other addresses for the same hosts. Its own is where it listens.
+        // The leader's cluster.toml may use other addresses for the same hosts, and its own entry
+        // there is only its listen address.
         if *node == peers.node {
             seat.address = address.clone();
         }
@@ -42,11 +45,13 @@ pub(crate) async fn change(
             new.address = seat.address.clone();
         }
     }
+
     let change = Change { add, remove: request.remove.map(NodeId) };
     if members.voters().count() != raft.status().voters {
         let text = "the leader lacks the address of a member: list all in its coordinator.members";
         return Err(Status::unavailable(text));
     }
+
     let seen = look(peers, &members, change.add.as_ref()).await;
     let step = members.step(&change, peers.node, &seen).map_err(refused)?;
     let text = match step {
@@ -61,8 +66,10 @@ pub(crate) async fn change(
             if let Some(new) = change.add.filter(|new| members.seat(new.node).is_none()) {
                 check_store(store, new.node).await?;
             }
+
             let answer = leadership.regroup(next.clone()).await;
-            // The term can end between the commit and the answer. It does when the second coordinator joins.
+            // The term can end between the commit and the reply, as it does when the second
+            // coordinator joins.
             let is_committed = answer.is_err() && Members::of(&raft.records()) == Some(next);
             if is_committed || answer? {
                 note(&text);
@@ -72,10 +79,11 @@ pub(crate) async fn change(
             }
         }
     };
+
     Ok(pb::ChangeMembersReply { done: false, text })
 }
 
-/// The records for a backup. They have all changes that were confirmed before the call.
+/// Returns the records for a backup, including every change acknowledged before the call.
 pub(crate) async fn backup(raft: &RaftHandle) -> Result<pb::BackupReply, Status> {
     raft.confirm().await.map_err(|_| leadership_lost())?;
     let (records, term) = (raft.records(), raft.status().term);
@@ -87,12 +95,14 @@ pub(crate) async fn backup(raft: &RaftHandle) -> Result<pb::BackupReply, Status>
 fn member(peers: &Peers, new: &pb::Member) -> Result<Member, Status> {
     let (node, address) = (NodeId(new.node), new.address.parse::<Address>());
     let address = address.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    // It would be sent the token.
+
+    // Without TLS, the token would be sent to that address unencrypted.
     if !peers.tls.is_enabled() && !address.ip().is_some_and(|ip| ip.is_loopback()) {
         return Err(Status::invalid_argument(format!(
             "{address} is not a loopback address and [tls] is empty: give the cluster certificates first"
         )));
     }
+
     match peers.raft.configured(node).filter(|known| *known != address) {
         Some(known) if peers.raft.members().seat(node).is_none() => {
             Err(Status::failed_precondition(format!(
@@ -104,15 +114,17 @@ fn member(peers: &Peers, new: &pb::Member) -> Result<Member, Status> {
     }
 }
 
-/// Asks the members and the new coordinator how they are.
+/// Queries the status of each member and of the joining coordinator.
 async fn look(peers: &Peers, members: &Members, new: Option<&Member>) -> BTreeMap<NodeId, Seen> {
     let new = new.map(|new| (new.node, new.address.clone()));
     let seats = members.seats.iter().map(|seat| (seat.node, seat.address.clone()));
     let mut all: BTreeMap<NodeId, Address> = new.into_iter().chain(seats).collect();
     all.remove(&peers.node);
+
     let applied = peers.raft.status().applied_index;
     let own = Seen { can_change: true, waits: false, is_ready: true, applied };
     let mut seen = BTreeMap::from([(peers.node, own)]);
+
     let asked = all.into_iter().map(|(node, address)| peers.probe(node, address, ANSWER_WAIT));
     for reply in join_all(asked).await.into_iter().flatten() {
         let can_change = !reply.cluster_id.is_empty();
@@ -124,7 +136,7 @@ async fn look(peers: &Peers, members: &Members, new: Option<&Member>) -> BTreeMa
     seen
 }
 
-/// With another store, the new coordinator would lack the archive.
+/// Checks that the new coordinator uses the same store, without which it would lack the archive.
 async fn check_store(store: &Store, node: NodeId) -> Result<(), Status> {
     store.size(&history::records::witness(node)).await.map(drop).map_err(|error| {
         Status::unavailable(match error.is_not_found() {

@@ -1,4 +1,5 @@
-//! Answers `Metrics` on the leader, which knows what the names mean and has the newest logged points.
+//! Handles the `Metrics` call on the leader, which can resolve run names and has the newest logged
+//! points.
 
 use std::sync::Arc;
 
@@ -26,14 +27,12 @@ use crate::leader::leadership::Leadership;
 use crate::rpc::entrance::Entrance;
 use crate::rpc::status::refused;
 
-/// The kinds that have metrics. A name means the first one that has it.
+/// The record kinds that have metrics, in the order in which names are looked up.
 const KINDS: [&str; 4] = [KIND_JOB, KIND_COMMAND, KIND_ENDPOINT, KIND_RUN];
-/// Runs that are read at the same time.
 const READS_MAX: usize = 8;
-/// Frames of a run that wait for the client.
 const FRAMES_AHEAD: usize = 2;
 
-/// Finds runs for a caller.
+/// Resolves run names on behalf of a caller.
 pub(crate) struct Reader<'a> {
     pub(crate) commands: &'a Commands,
     pub(crate) entrance: &'a Entrance,
@@ -41,17 +40,19 @@ pub(crate) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Those of the caller's own projects come first.
+    /// Finds a run and checks that the caller may read it. Runs in the caller's own projects take
+    /// precedence.
     async fn find(&self, kind: Option<&str>, name: &str) -> Result<(Run, Vec<Source>), Status> {
         let Self { commands, entrance, rights } = self;
-        // The chosen project narrows only lists.
+        // The selected project only filters lists, not lookups by name.
         let mut own = rights.clone();
         own.caller.project.clear();
+
         let kinds = kind.map_or(KINDS.to_vec(), |kind| vec![kind]);
         let meaning = rights.meaning(&commands.raft.records(), &kinds, name).map_err(refused)?;
         let project = match &meaning {
             Meaning::In(project) => Some(project.as_str()),
-            // A run of its own may have the name as its title.
+            // One of the caller's own runs may have this name as its title.
             Meaning::Foreign(_) => rights.only_project(),
             Meaning::Plain => None,
         };
@@ -59,6 +60,7 @@ impl Reader<'_> {
             own.roles = [(project.to_owned(), Role::Viewer)].into();
             own.is_administrator = false;
         }
+
         let may_be_any = !matches!(meaning, Meaning::In(_)) && !rights.is_administrator;
         let (found, is_own) = match find(commands, &own, kind, name).await {
             Err(missing) if missing.code() == tonic::Code::NotFound && may_be_any => {
@@ -67,8 +69,10 @@ impl Reader<'_> {
             }
             found => (found?, true),
         };
+
         let records = commands.raft.records();
-        for source in &found.1 {
+        let (_, sources) = &found;
+        for source in sources {
             entrance.allow(
                 rights,
                 &records,
@@ -76,6 +80,7 @@ impl Reader<'_> {
                 Action::Workload(Role::Viewer, source.id.as_str()),
             )?;
         }
+
         match meaning {
             Meaning::Foreign(text) if !is_own => Err(Status::not_found(text)),
             _ => Ok(found),
@@ -83,7 +88,7 @@ impl Reader<'_> {
     }
 }
 
-/// The answer. Wrong names are refused before it begins.
+/// Returns a stream of metric frames. Unknown run names are rejected before the stream starts.
 pub(crate) async fn answer(
     reader: &Reader<'_>,
     leadership: Leadership,
@@ -95,10 +100,12 @@ pub(crate) async fn answer(
     if let Some(mistake) = selection.mistake() {
         return Err(Status::invalid_argument(mistake));
     }
+
     let mut runs = Vec::new();
     for name in &selection.runs {
         runs.push(reader.find(selection.kind.as_deref(), name).await?);
     }
+
     leadership.journal.replayed().await?;
     let mut uploads = Vec::new();
     for (_, sources) in runs.iter().filter(|(run, _)| run.kind == KIND_ENDPOINT) {
@@ -108,23 +115,26 @@ pub(crate) async fn answer(
         }
     }
     futures::future::join_all(uploads).await;
+
     let selection = Arc::new(selection);
-    let read = move |mut run: (Run, Vec<Source>)| {
-        if let Some(warning) = leadership.journal.warning().filter(|_| run.0.kind != KIND_ENDPOINT)
+    let read = move |(mut run, mut sources): (Run, Vec<Source>)| {
+        if let Some(warning) = leadership.journal.warning().filter(|_| run.kind != KIND_ENDPOINT)
         {
-            let own = run.1.iter().filter_map(|source| source.status.as_ref()?.warning.clone());
-            run.0.warning = Some(Vec::from_iter(own.chain([warning])).join("; "));
+            let source_warnings = sources.iter().filter_map(|source| source.status.as_ref()?.warning.clone());
+            run.warning = Some(Vec::from_iter(source_warnings.chain([warning])).join("; "));
         }
-        for source in &mut run.1 {
+        for source in &mut sources {
             source.unwritten = leadership.journal.unwritten(source.id.as_str());
         }
+
         let (store, selection) = (store.clone(), Arc::clone(&selection));
         let (frames, received) = mpsc::channel(FRAMES_AHEAD);
-        let reading = frames.clone();
+        let sender = frames.clone();
         let reading =
-            tokio::spawn(async move { send_run(&store, run, &selection, &reading).await });
+            tokio::spawn(async move { send_run(&store, (run, sources), &selection, &sender).await });
         tokio::spawn(async move {
-            // The client may have left. After a panic it must not believe that it has all curves.
+            // Report panics too, so that the client does not mistake partial curves for complete
+            // ones. Sending fails if it has disconnected.
             let _ = match reading.await {
                 Ok(Ok(())) => Ok(()),
                 Ok(Err(error)) => frames.send(Err(error)).await,
@@ -133,6 +143,7 @@ pub(crate) async fn answer(
         });
         std::future::ready(ReceiverStream::new(received))
     };
+
     let frames = stream::iter(runs).map(read).buffered(READS_MAX).flatten();
     Ok(frames.map_ok(|packed| pb::MetricsFrame { packed }).map_err(|error| match error {
         CurveError::TooLong(..) => Status::invalid_argument(error.to_string()),
@@ -141,7 +152,7 @@ pub(crate) async fn answer(
     }))
 }
 
-/// The run with this name, and the records that have its points.
+/// Returns the run with this name, and the sources of its points.
 async fn find(
     commands: &Commands,
     rights: &Rights,
@@ -155,6 +166,7 @@ async fn find(
             format!("a `{other}` has no metrics: expected a job, a command, an endpoint or a run");
         return Err(Status::invalid_argument(text));
     }
+
     let all = commands.raft.records();
     let records = rights.readable(&all);
     for kind in &kinds {
@@ -164,6 +176,7 @@ async fn find(
             }
             continue;
         }
+
         let mut found = Vec::new();
         if *kind == KIND_ENDPOINT && !name.starts_with('@') {
             let parent = Condition::new("parent", Operator::Equal, format!("{kind}/{name}"));
@@ -176,7 +189,8 @@ async fn find(
             return Ok(run_of(name, found));
         }
     }
-    // Only now, because suggestions take time.
+
+    // Suggestions are slow, so compute them only after all lookups have failed.
     let absent = kinds.iter().filter(|kind| locate(&records, stored_as(kind), name).is_none());
     let mut misses = absent.map(|kind| miss(&records, stored_as(kind), name));
     Err(Status::not_found(match misses.find(|it| kind.is_some() || it.meant.is_some()) {
@@ -192,7 +206,7 @@ fn stored_as(kind: &str) -> &str {
     if kind == KIND_ENDPOINT { KIND_REPLICAS } else { kind }
 }
 
-/// The run outside the cluster with this id, or the only one with this name.
+/// Finds a run tracked from outside the cluster, by id or by unique name.
 async fn outside(
     commands: &Commands,
     rights: &Rights,
@@ -210,6 +224,7 @@ async fn outside(
             found[0].id
         )));
     }
+
     let Some(record) = found.pop() else { return Ok(None) };
     let id: Name = record.id.parse().map_err(internal)?;
     let title = record.status.tracking.title.unwrap_or_else(|| record.name.to_string());
@@ -225,7 +240,7 @@ async fn outside(
     Ok(Some((run, vec![Source { id, variant: String::new(), status: None, unwritten: [].into() }])))
 }
 
-/// The record of a kind with this name or id.
+/// Reads a record by name or id.
 fn read<T: DeserializeOwned>(
     records: &Records,
     kind: &str,
@@ -236,7 +251,7 @@ fn read<T: DeserializeOwned>(
     found.map(|found| serde_json::from_slice(&found.json).map_err(internal)).transpose()
 }
 
-/// The records of a kind that meet a condition, the oldest first, until there are `enough`.
+/// Lists the records that meet a condition, oldest first. Stops paging at `target_count` records.
 async fn list<T: DeserializeOwned>(
     commands: &Commands,
     rights: &Rights,
@@ -248,6 +263,7 @@ async fn list<T: DeserializeOwned>(
     let mut query =
         Query { kinds: vec![kind.into()], filter: vec![condition], limit, ..Query::default() };
     rights.narrow(&mut query);
+
     let mut found = Vec::new();
     loop {
         let json = commands.index.page(&commands.raft, &query).await?;
@@ -267,7 +283,8 @@ fn internal(error: impl ToString) -> Status {
 fn run_of(name: &str, workloads: Vec<Workload<Spec>>) -> (Run, Vec<Source>) {
     let started_ms = workloads.iter().filter_map(|one| one.status.started_ms).min();
     let mut run = Run { started_ms, ..Run::default() };
-    // The state of an endpoint is that of its newest replicas that have not ended.
+
+    // An endpoint takes its state from its newest replica set that has not ended.
     if let Some(one) = workloads.iter().max_by_key(|one| !one.status.phase.is_terminal()) {
         (run.kind, run.state) = (noun(one.spec.kind()).to_owned(), one.status.phase);
         (run.name, run.id) = match &one.parent {
@@ -277,10 +294,12 @@ fn run_of(name: &str, workloads: Vec<Workload<Spec>>) -> (Run, Vec<Source>) {
             _ => (one.name.to_string(), one.id.to_string()),
         };
     }
+
     if same(&run.name, name) {
         run.name = name.to_owned();
     }
     run.label = if run.name == name { name } else { &run.id }.to_owned();
+
     let source = |one: Workload<Spec>| {
         let variant = match one.spec {
             Spec::Replicas(replicas) => replicas.variant.unwrap_or_default(),

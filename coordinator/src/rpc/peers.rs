@@ -20,13 +20,12 @@ use crate::raft_node::RaftHandle;
 
 /// Marks a forwarded call, so that it is not forwarded again.
 pub(crate) const FORWARDED_KEY: &str = "cohort-forwarded";
-/// Longest time until the leader answers a forwarded call. It is longer than the leader's own limit, so that
-/// the leader's error arrives.
+/// Longer than the leader's own timeout, so that the leader's error reaches the client.
 pub(crate) const FORWARD_WAIT: Duration = Duration::from_secs(12);
-/// Longest time until a coordinator reports its status. Otherwise it counts as one that does not answer.
+/// A coordinator that takes longer to report its status counts as unreachable.
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 
-/// The coordinators of the cluster.
+/// A pool of gRPC connections to the other coordinators.
 pub(crate) struct Peers {
     pub(crate) node: NodeId,
     pub(crate) cluster_id: String,
@@ -36,19 +35,19 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// Opens no connection yet.
+    /// Creates the pool. Connections are opened on first use.
     pub(crate) fn new(config: &ClusterConfig, raft: RaftHandle) -> Self {
         let (node, cluster_id) = (config.coordinator.node, config.cluster.id.clone());
         Self { node, cluster_id, tls: config.tls.clone(), raft, links: Mutex::default() }
     }
 
-    /// The address of the leader, if it is known and another coordinator.
+    /// Returns the leader's address, unless the leader is unknown or is this coordinator.
     pub(crate) fn leader_address(&self) -> Option<Address> {
         let leader = self.raft.status().leader.filter(|leader| *leader != self.node)?;
         self.raft.address(leader)
     }
 
-    /// A client for another coordinator. Its connection is used again.
+    /// Returns a client for another coordinator, reusing an existing connection.
     pub(crate) fn client(&self, node: NodeId) -> Result<ClusterClient<Channel>, Status> {
         let unknown =
             || Status::unavailable(format!("the address of {node} is not known: try again"));
@@ -68,10 +67,11 @@ impl Peers {
                 links.entry(address).or_insert(link).clone()
             }
         };
+
         Ok(ClusterClient::new(link.channel()).max_decoding_message_size(REPLY_BYTES_MAX))
     }
 
-    /// A call to forward.
+    /// Builds a request with the cluster token and the forwarding header.
     pub(crate) fn forwarded<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(FORWARD_WAIT);
@@ -82,7 +82,7 @@ impl Peers {
         request
     }
 
-    /// The coordinators that answer now, including this one.
+    /// Returns the coordinators that currently respond, including this one.
     pub(crate) async fn answering(&self) -> Vec<NodeId> {
         let answers =
             self.raft.members().seats.into_iter().map(|Seat { node, address, .. }| async move {
@@ -93,7 +93,8 @@ impl Peers {
         join_all(answers).await.into_iter().flatten().collect()
     }
 
-    /// The status of a coordinator of this cluster, if it answers at this address in time.
+    /// Returns a coordinator's status, if it responds in time and has the expected node and cluster
+    /// ids.
     pub(crate) async fn probe(
         &self,
         node: NodeId,
@@ -107,13 +108,14 @@ impl Peers {
         (reply.node == node.0 && is_ours).then_some(reply)
     }
 
-    /// Returns an error if no majority answers. It names the coordinators to start.
+    /// Fails if no majority is reachable. The error lists the coordinators to start.
     pub(crate) async fn find_majority(&self) -> Result<(), Status> {
         let (members, answering) = (self.raft.members(), self.answering().await);
         if members.seats.is_empty() {
             let text = format!("coordinator {} waits for `cluster coordinator add`", self.node);
             return Err(Status::unavailable(text));
         }
+
         let silent: Vec<_> = members.voters().filter(|it| !answering.contains(&it.node)).collect();
         let all = members.voters().count();
         let count = all - silent.len();
@@ -121,6 +123,7 @@ impl Peers {
         if count >= needed {
             return Ok(());
         }
+
         let silent: Vec<String> =
             silent.iter().map(|member| format!("{} at {}", member.node, member.address)).collect();
         Err(no_majority(format!(
@@ -131,7 +134,8 @@ impl Peers {
     }
 }
 
-/// Tells the client that only another coordinator can help. If none does, it shows the text.
+/// Returns an error that makes the client try other coordinators, and show `message` if none can
+/// help.
 pub(crate) fn no_majority(text: String) -> Status {
     let mut status = Status::unavailable(text);
     status.metadata_mut().insert(NO_MAJORITY_KEY, MetadataValue::from_static("1"));

@@ -1,4 +1,5 @@
-//! Renews and retires the token and the signing keys, on the leader.
+//! Rotates the cluster token and the signing keys, on the leader. *Renewing* adds a new version of
+//! a secret, and *retiring* stops accepting the older versions.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,29 +28,28 @@ use crate::rpc::entrance::Entrance;
 use crate::rpc::peers::Peers;
 use crate::token_file::id_in_file;
 
-/// A new secret is used so much later, when every coordinator knows it.
+/// A new secret takes effect after this delay, so that every coordinator has it by then.
 const NOTICE_MS: u64 = 2_000;
-/// How long a coordinator may take to say which token it has.
+/// How long a coordinator may take to report which token it has.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
-/// Most names in a refusal.
 const NAMES_MAX: usize = 10;
 
-/// One request.
+/// Handles one request to list, renew or retire secrets.
 pub(crate) struct Renewal<'a> {
     pub(crate) entrance: &'a Entrance,
     pub(crate) peers: &'a Peers,
     pub(crate) leadership: &'a Leadership,
     pub(crate) token_file: &'a Path,
-    /// Whether every task shows its credentials to get short-lived keys of the store.
+    /// Whether every task uses its credentials to get short-lived store keys.
     pub(crate) has_store_role: bool,
     pub(crate) caller: &'a Caller,
     pub(crate) request_id: &'a str,
     pub(crate) subject: Subject,
 }
 
-/// Something that stops working when a secret is retired.
+/// A host, key or workload that stops working when a secret is retired.
 struct Need {
-    /// The number of that secret.
+    /// The version number of that secret.
     number: usize,
     what: String,
 }
@@ -68,28 +68,34 @@ impl Renewal<'_> {
             self.entrance.audit.refused(self.caller, "renew", "token", text);
             return Err(Status::permission_denied(text));
         }
-        // A client also sends a slow request to other coordinators, so it can be here several times at once.
+
+        // Clients resend a slow request to other coordinators, so several copies of it can run here
+        // at once.
         let (keys, own) = loop {
-            // Exactly the keys in the record. Those of the coordinator follow it a moment later.
+            // Read the keys from the record itself, because the coordinator's copy lags slightly
+            // behind.
             let stored = stored_keys(&self.peers.raft.records()).map(|it| Arc::clone(&it.json));
             let keys = SigningKeys::of_token(self.peers.raft.keys().token());
             let is_locked = stored.as_ref().is_some_and(|it| !keys.load(it));
             if is_locked && (self.subject, step) != (Subject::SigningKey, Step::RetireAnyway) {
                 return Err(Status::failed_precondition(KEYS_LOCKED));
             }
+
             let mut ring = keys.ring();
             let versions = self.versions(&mut ring);
             let own = versions.iter().find(|it| it.request == self.request_id).cloned();
             if own.is_some() || step == Step::List {
                 break (keys, own);
             }
+
             let what = if step == Step::Renew { "renew" } else { "retire" };
             match step {
-                // Their token is lost, so the cluster begins again with the present one.
+                // The token that decrypts the keys is lost, so start over from the current token.
                 _ if is_locked => self.request_id.clone_into(&mut versions[0].request),
                 Step::Renew => self.renew(versions).await?,
                 _ => self.retire(&keys, versions, step == Step::RetireAnyway).await?,
             }
+
             let next = ring.seal().ok_or_else(|| {
                 Status::failed_precondition("the cluster cannot store more tokens and signing keys")
             })?;
@@ -97,8 +103,10 @@ impl Renewal<'_> {
                 self.entrance.audit.changed(self.caller, what, self.subject.command());
             }
         };
+
         let wait = own.as_ref().map_or(0, |it| (it.since_ms + 1).saturating_sub(now_ms()));
         tokio::time::sleep(Duration::from_millis(wait.min(2 * NOTICE_MS))).await;
+
         let mut ring = keys.ring();
         let is_half_retired = ring.tokens[0].is_retired != ring.keys[0].is_retired;
         let versions = self.versions(&mut ring);
@@ -118,6 +126,7 @@ impl Renewal<'_> {
                 needed_by,
             }
         });
+
         let token = own.filter(|_| is_new_token).map(|it| it.secret);
         Ok(Answer { all: all.collect(), token, is_half_retired })
     }
@@ -144,6 +153,7 @@ impl Renewal<'_> {
                 names(earlier.into_iter())
             )));
         }
+
         let secret = random_hex::<SECRET_BYTES>().map_err(|it| Status::internal(it.to_string()))?;
         let last = versions.last().map_or(0, |it| it.since_ms);
         versions.push(Version {
@@ -168,6 +178,7 @@ impl Renewal<'_> {
                 self.subject.command()
             )));
         }
+
         let needs = if is_forced { Vec::new() } else { self.needs(keys, versions).await };
         if !needs.is_empty() {
             let advice = match self.subject {
@@ -179,6 +190,7 @@ impl Renewal<'_> {
                 names(needs.into_iter().map(|it| it.what))
             )));
         }
+
         if self.subject == Subject::SigningKey {
             self.revoke_keys(keys, in_use).await?;
         }
@@ -188,11 +200,13 @@ impl Renewal<'_> {
         Ok(())
     }
 
-    /// Otherwise they would be listed as valid, and their sessions would go on.
+    /// Deletes the user keys signed with an older version. Otherwise they would still be listed as
+    /// valid, and their sessions would continue.
     async fn revoke_keys(&self, keys: &SigningKeys, in_use: usize) -> Result<(), Status> {
         let records = self.peers.raft.records();
         let ids = Vec::from_iter(records.live(Key::NAME, "").map(|(key, _)| key.id.clone()));
-        // The caller's own key can be among them.
+
+        // Act with the cluster token, because the caller's own key may be among those deleted.
         let caller = Caller { proof: Proof::Token, project: String::new(), ..self.caller.clone() };
         for name in ids.into_iter().filter(|id| keys.number_of(id).is_some_and(|it| it < in_use)) {
             let id = format!("{}-{name}", self.request_id);
@@ -205,12 +219,13 @@ impl Renewal<'_> {
         Ok(())
     }
 
-    /// What depends on the former secrets that are still accepted.
+    /// Returns everything that depends on an older secret that is still accepted.
     async fn needs(&self, keys: &SigningKeys, versions: &[Version]) -> Vec<Need> {
         let in_use = number_in_use(versions);
         let Some(oldest) = versions[..in_use].iter().position(|it| !it.is_retired) else {
             return Vec::new();
         };
+
         let all = match self.subject {
             Subject::Token => self.hosts(versions, oldest).await,
             Subject::SigningKey => {
@@ -220,11 +235,13 @@ impl Renewal<'_> {
         all.into_iter().filter(|it| (oldest..in_use).contains(&it.number)).collect()
     }
 
-    /// The token of each coordinator, and of each worker that uses one. What is unknown counts for the `oldest`.
+    /// Returns the token version of each coordinator, and of each worker that uses a token. An
+    /// unknown token counts as `oldest`.
     async fn hosts(&self, tokens: &[Version], oldest: usize) -> Vec<Need> {
         let number = |id: &str| {
             tokens.iter().position(|it| token_id(&it.secret) == id).unwrap_or(0).max(oldest)
         };
+
         let coordinators = self.token_ids().await.into_iter().map(|(name, id)| match id {
             Some(id) => Need { number: number(&id), what: name },
             None => Need { number: oldest, what: format!("{name} (does not answer)") },
@@ -236,7 +253,8 @@ impl Renewal<'_> {
         coordinators.chain(workers).collect()
     }
 
-    /// With which token each coordinator would start again. Empty: it is of an earlier release. `None`: it does not answer.
+    /// Returns the id of the token that each coordinator would restart with. The id is empty for an
+    /// earlier release, and `None` for an unreachable coordinator.
     async fn token_ids(&self) -> BTreeMap<String, Option<String>> {
         let asked = self.peers.raft.members().seats.into_iter().map(|seat| async move {
             let id = match seat.node == self.peers.node {
@@ -253,7 +271,8 @@ impl Renewal<'_> {
     }
 }
 
-/// The signing key of each user's key that has not expired, and the oldest from which a running program can have credentials.
+/// Returns the signing key version of each unexpired user key, and the oldest version from which
+/// each running program could hold credentials.
 fn credentials(
     records: &Records,
     keys: &SigningKeys,
@@ -266,6 +285,7 @@ fn credentials(
         let number = keys.number_of(&key.id)?;
         key.spec.expires_ms.is_none_or(|end| now_ms() < end).then_some(Need { number, what })
     });
+
     let oldest = versions.iter().position(|it| !it.is_retired).unwrap_or(0);
     let workloads = Spec::KINDS.iter().flat_map(|kind| records.live(kind, ""));
     let of_programs = workloads.filter_map(|(key, found)| {
@@ -277,10 +297,12 @@ fn credentials(
         (has_processes && (has_store_role || is_program(records, &spec)))
             .then_some(Need { number, what })
     });
+
     of_users.chain(of_programs).collect()
 }
 
-/// Built-in jobs and Cohort's own model servers use their credentials for nothing but the keys of the store.
+/// Returns whether a workload may run user code. Built-in jobs and Cohort's own model servers use
+/// their credentials only to get store keys.
 fn is_program(records: &Records, spec: &Spec) -> bool {
     match spec {
         Spec::Job(_) => false,

@@ -1,4 +1,4 @@
-//! Answers with records.
+//! Looks up records and encodes them for gRPC responses.
 
 use api::protocol::command::Recorded;
 use api::protocol::query::Listed;
@@ -12,14 +12,14 @@ use tonic::Status;
 
 use crate::rpc::status::refused;
 
-/// A record in an answer. Its JSON is copied, not read.
+/// Wraps a record for a response, without deserializing its JSON.
 pub(crate) fn recorded(found: &Versioned) -> Result<Recorded<&RawValue>, Status> {
     let record = serde_json::from_slice(&found.json)
         .map_err(|error| Status::internal(format!("a record is not valid JSON: {error}")))?;
     Ok(Recorded { version: found.version, record })
 }
 
-/// The same with its kind.
+/// Like [`to_recorded`], but also includes the record's kind.
 pub(crate) fn listed<'a>(
     key: &RecordKey,
     found: &'a Versioned,
@@ -28,18 +28,18 @@ pub(crate) fn listed<'a>(
     Ok(Listed { kind: key.kind.clone(), version, record, is_discarded: false })
 }
 
-/// An answer as JSON.
+/// Encodes a response as JSON.
 pub(crate) fn to_json<T: Serialize>(answer: &T) -> Result<Vec<u8>, Status> {
     serde_json::to_vec(answer)
         .map_err(|error| Status::internal(format!("cannot encode an answer: {error}")))
 }
 
-/// The key of the record with this name or id.
+/// Returns the key of the record with this name or id.
 pub(crate) fn find(records: &Records, kind: &str, text: &str) -> Result<RecordKey, Status> {
     coordinator_core::find(records, kind, text).map_err(refused)
 }
 
-/// A record by its key.
+/// Returns the record with this key.
 pub(crate) fn get(records: &Records, key: &RecordKey) -> Result<Versioned, Status> {
     let records = records.clone();
     let found = records.get(&key.kind, &key.id);
@@ -48,14 +48,14 @@ pub(crate) fn get(records: &Records, key: &RecordKey) -> Result<Versioned, Statu
     found.ok_or_else(gone)
 }
 
-/// The workload of any kind with this name or id, and the version of its record. If there are several, it is
-/// one that has not ended.
+/// Finds a workload of any kind, and returns its key, record and record version. If several match,
+/// prefers one that has not ended.
 pub(crate) fn find_any(
     records: &Records,
     text: &str,
 ) -> Result<(RecordKey, Workload<IgnoredAny>, u64), Status> {
     let read = |kind: &&str| {
-        // With faults of its own.
+        // Clone the records, so that archive errors are tracked separately for each kind.
         let records = &records.clone();
         let key = find(records, kind, text)?;
         let read = records.read::<Workload<IgnoredAny>>(&key.kind, &key.id);
@@ -63,6 +63,7 @@ pub(crate) fn find_any(
         let (version, record) = read.ok_or_else(|| Status::not_found("it was deleted"))?;
         Ok((key, record, version))
     };
+
     let mut found: Vec<Result<_, Status>> = Spec::KINDS.iter().map(read).collect();
     found.sort_by_key(|found| match found {
         Ok((_, record, _)) if !record.status.phase.is_terminal() => 0,

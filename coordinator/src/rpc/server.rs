@@ -1,4 +1,4 @@
-//! The server of a coordinator for the other coordinators, clients and workers.
+//! Assembles the coordinator's gRPC server, which serves clients, workers and other coordinators.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -48,17 +48,16 @@ use crate::rpc::peers::Peers;
 use crate::rpc::session::SessionService;
 use crate::rpc::token::{TokenCheck, uncertified};
 
-/// Largest number of connections: one for each worker, each other coordinator and each running command.
+/// Each worker, peer coordinator and running command needs one connection.
 const CONNECTIONS_MAX: usize = 16_384;
-/// Longest time that running requests get when the coordinator stops. Usually it ends them earlier.
+/// How long in-flight requests may continue at shutdown. The coordinator usually ends them sooner.
 const DRAIN_MAX: Duration = Duration::from_secs(60);
-/// How often a peer is asked for a sign of life, and how long it may take to answer. Finds out that a host is
-/// gone.
+/// Both the interval and the timeout of the keepalive pings that detect dead hosts.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Largest size that a frame adds to its message.
+/// The most that a frame adds to the size of its message.
 const FRAME_MARGIN: usize = 64 << 10;
 
-/// What the server needs.
+/// The components from which the server is built.
 pub(crate) struct Services {
     pub(crate) cluster_id: String,
     pub(crate) token: TokenCheck,
@@ -74,9 +73,9 @@ pub(crate) struct Services {
     pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) raft: RaftService,
     pub(crate) http: HttpAddress,
-    /// The routes of the HTTP port. Workers pass on to them what their programs send to MLflow's API.
+    /// The HTTP frontends' routes. Workers forward their programs' MLflow API calls to these.
     pub(crate) fronts: Router,
-    /// See [`answer_keys`].
+    /// The state of [`serve_authenticated_http`].
     pub(crate) for_keys: (Gate, HttpRoutes),
 }
 
@@ -103,6 +102,7 @@ impl Services {
         let sessions = WorkerSessionServer::new(sessions)
             .max_decoding_message_size(MESSAGE_BYTES_MAX + FRAME_MARGIN)
             .max_encoding_message_size(MESSAGE_BYTES_MAX + FRAME_MARGIN);
+
         let raft = self.logs.raft.clone();
         let entrance = Entrance {
             token: self.token.clone(),
@@ -137,11 +137,13 @@ impl Services {
         let cluster = ClusterServer::from_arc(Arc::clone(&service))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(REPLY_BYTES_MAX);
+
         let (keys, audit) = (self.token.keys.clone(), self.audit.clone());
         let enrolment = EnrolmentService { keys, config: config.clone(), audit, cluster: service };
+
         let mut token = self.token;
         let of_workers = move |request: tonic::Request<()>| match Claim::of(&request) {
-            // The leader checks it.
+            // The leader verifies the claim later.
             Some(_) => Ok(request),
             None if request.extensions().get::<WorkerCertificate>().is_some() => {
                 Err(Status::unauthenticated(
@@ -150,11 +152,14 @@ impl Services {
             }
             None => token.call(request),
         };
-        // Raft checks the token itself, and enrolment an invitation.
+
+        // Raft and enrolment need no interceptor: one checks the token itself, the other an
+        // invitation.
         let routes = Routes::new(self.raft.into_server())
             .add_service(InterceptedService::new(cluster, entrance))
             .add_service(InterceptedService::new(sessions, of_workers))
             .add_service(EnrolmentServer::new(enrolment));
+
         let mut fronts = self.fronts;
         let others = move |request: Request| async move {
             match request.uri().path().starts_with("/api/") {
@@ -162,6 +167,7 @@ impl Services {
                 false => Status::unimplemented("").into_http::<Body>().into_response(),
             }
         };
+
         let mut router = routes.prepare().into_axum_router().fallback(others);
         if config.tls.is_enabled() {
             router = router.layer(middleware::from_fn(ask_for_certificate));
@@ -172,11 +178,12 @@ impl Services {
     }
 }
 
-/// Answers as the HTTP port does, but only requests that are for AWS or have a key: that port also trusts callers on
-/// loopback. So logins and jobs need no other addresses than those of the coordinators, whatever `http.listen` is.
+/// Serves the HTTP API on the gRPC port, but only for AWS-style requests and those with a key,
+/// because the HTTP routes otherwise trust loopback callers. Logins and jobs then need only the
+/// coordinators' addresses, whatever `http.listen` is.
 ///
-/// Nobody gains anything by it. Keys and jobs can use this port anyway. The keys that only name a user, and those of the
-/// store, count only from the cluster's hosts, which have the token.
+/// This grants no extra access, since keys and jobs can use this port anyway. Keys that only name a
+/// user, and store keys, are accepted only from the cluster's own hosts, which have the token.
 async fn answer_keys(
     axum::extract::State((gate, routes)): axum::extract::State<(Gate, HttpRoutes)>,
     mut request: Request,
@@ -186,19 +193,22 @@ async fn answer_keys(
     let extensions = request.extensions_mut();
     let is_stranger =
         extensions.get::<Encrypted>().is_some() && extensions.get::<Certified>().is_none();
-    // It can be the tunnel of a worker, which every program of that host can use.
+    // An HTTP/1 request may come through a worker's tunnel, which any program on that host can use.
     if !is_http2 {
         extensions.remove::<Certified>();
     }
+
     let is_probe = request.uri().path() == HTTP_PROBE_PATH && !is_for_aws(&request);
     let has_key = bearer(request.headers()).is_some_and(|text| gate.identify(text).is_some());
-    // This route also takes the key of a worker.
+    // This route also accepts a worker's key.
     let is_for_keys = request.uri().path() == store::issued::PATH;
-    // The registry's clients first ask without credentials, and then send them as a password. It trusts no address.
+    // Registry clients first try without credentials, and then send them as a password. The
+    // registry trusts no address.
     let is_for_images = request.uri().path().starts_with("/v2/");
     if !(is_probe || has_key || is_for_keys || is_for_images || is_for_aws(&request)) {
         return next.run(request).await;
     }
+
     if is_stranger {
         request.extensions_mut().insert(KeysOnly);
     }
@@ -212,7 +222,8 @@ async fn answer_keys(
     }
 }
 
-/// Writes the refusals of the services for coordinators and workers to the audit log. That for clients notes its own.
+/// Writes authentication failures of the coordinator and worker services to the audit log. The
+/// client service logs its own.
 async fn note_refusal(
     axum::extract::State(audit): axum::extract::State<api::audit::Sink>,
     request: Request,
@@ -221,6 +232,7 @@ async fn note_refusal(
     let method = request.uri().path().strip_prefix("/cohort.v1.");
     let method = method.filter(|it| !it.starts_with("Cluster/")).map(str::to_owned);
     let address = gate::address(request.extensions());
+
     let response = next.run(request).await;
     if let Some(method) = method
         && let Some(status) = Status::from_header_map(response.headers())
@@ -232,8 +244,8 @@ async fn note_refusal(
     response
 }
 
-/// Only the service for clients can be called without a certificate. Its entrance then asks for a key. The certificate of a
-/// worker only leads to services that ask for more.
+/// Requires a certificate for everything but the client service, which then requires a key instead.
+/// A worker certificate only opens services that do further checks.
 async fn ask_for_certificate(mut request: Request, next: Next) -> Response {
     let mut is_open = request.uri().path().starts_with("/cohort.v1.Cluster/");
     if request.extensions().get::<WorkerCertificate>().is_some() {
@@ -241,13 +253,15 @@ async fn ask_for_certificate(mut request: Request, next: Next) -> Response {
         is_open |= paths.iter().any(|it| request.uri().path().starts_with(it));
         request.extensions_mut().insert(KeysOnly);
     }
+
     match is_open || request.extensions().get::<Certified>().is_some() {
         true => next.run(request).await,
         false => uncertified().into_http::<Body>().into_response(),
     }
 }
 
-/// Answers every request with `status`, which names the reason why this coordinator cannot take part.
+/// Responds to every request with `status`, which explains why this coordinator cannot take part in
+/// the cluster.
 pub(crate) fn refuse_all(
     config: &ClusterConfig,
     listener: TcpListener,
@@ -265,6 +279,7 @@ fn serve(
 ) -> Result<JoinHandle<()>, CoordinatorError> {
     let failed = |error: std::io::Error| CoordinatorError::Serve(error.to_string());
     let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
+
     let mut limits = ConnectionLimits {
         http2: true,
         http2_age_max: None,
@@ -274,5 +289,6 @@ fn serve(
     if config.tls.is_enabled() {
         limits.tls = Some(coordinator_tls(&config.tls).map_err(ConnectError::File)?);
     }
+
     Ok(tokio::spawn(gateway::serve(listener, router, limits, shutdown)))
 }

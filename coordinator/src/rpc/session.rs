@@ -1,8 +1,9 @@
-//! The sessions of workers: one bidirectional stream between each worker and the leader.
+//! Worker sessions: one bidirectional stream between each worker and the leader. The leader's
+//! messages are called *orders*.
 //!
-//! A frame is acknowledged after everything that follows from it is committed. Neither side can fill the
-//! memory of the other: frames wait for room in the leader's queue, and a worker that does not read its
-//! orders loses its session. It then connects again and reports its running tasks.
+//! A frame is acknowledged once all its consequences are committed. Neither side can exhaust the
+//! other's memory: frames wait for capacity in the leader's queue, and a worker that does not read
+//! its orders loses its session. The worker then reconnects and reports its running tasks.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -34,14 +35,15 @@ use crate::rpc::session_handle::{Acknowledgements, Closing, OUTBOX_MAX, SessionH
 use crate::rpc::status::{leadership_lost, not_leading};
 use crate::rpc::token::{TokenCheck, refused};
 
-/// Longest time until the first message of a worker.
+/// How long to wait for a worker's first message.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
-/// How long a worker waits for the term of the only coordinator to begin.
+/// With a single coordinator, how long a connecting worker waits for the term to start.
 const TERM_WAIT: Duration = Duration::from_secs(2);
-/// The leader does not see log lines, and heartbeats can wait behind many of them. So lines count as a heartbeat, this often.
+/// Log lines count as a heartbeat this often, because they bypass the leader and real heartbeats
+/// can queue up behind them.
 const LINES_HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// The service.
+/// Implements the `WorkerSession` gRPC service.
 #[derive(Clone)]
 pub(crate) struct SessionService {
     pub(crate) cluster_id: String,
@@ -65,7 +67,8 @@ impl WorkerSession for SessionService {
         request: Request<Streaming<WorkerFrame>>,
     ) -> Result<Response<Frames>, Status> {
         let mut leaderships = self.leaderships.clone();
-        // The only coordinator is about to lead. A refusal would make the worker pause.
+        // A single coordinator is about to become leader, and a refusal would make the worker back
+        // off.
         if self.peers.raft.members().seats.len() == 1 {
             let _ = tokio::time::timeout(TERM_WAIT, leaderships.wait_for(Option::is_some)).await;
         }
@@ -73,10 +76,12 @@ impl WorkerSession for SessionService {
         let Some(leadership) = leadership else {
             return Err(not_leading(self.peers.leader_address().as_ref()));
         };
+
         let (members, examine) =
             (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
         let (mut handle, writer) = open_session(&leadership.over, members, examine);
-        // Only now, because a follower may not know the worker yet.
+
+        // Verify the claim only on the leader, because a follower may not know the worker yet.
         handle.claim = Claim::of(&request);
         if let Some(claim) = &handle.claim {
             let found = claim.check(&self.peers.raft.records())?;
@@ -84,11 +89,13 @@ impl WorkerSession for SessionService {
                 tokio::spawn(end_renewal(leadership.clone(), command));
             }
         }
+
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
 
-        // The worker checks its store before its hello, so this response must not wait for that.
+        // Respond without waiting for the hello, because the worker needs the marker to check its
+        // store first.
         let frames: Frames = Box::pin(stream::unfold(writer, Writer::next));
         let mut response = Response::new(frames);
         let mark = self.hosts.store_mark(&self.peers.raft.records());
@@ -99,7 +106,7 @@ impl WorkerSession for SessionService {
     }
 }
 
-/// Changes the identity of a worker.
+/// Commits a change to a worker's identity.
 async fn record(leadership: &Leadership, command: Command) -> Result<(), Status> {
     let caller = Caller::token("").at(Front::Cluster, None);
     leadership.request(caller, command, store::nonce()).await.map(drop)
@@ -111,16 +118,17 @@ async fn end_renewal(leadership: Leadership, command: Command) {
     }
 }
 
-/// A new session, which ends with the term at the latest.
+/// Creates a session, which closes at the latest when the term ends.
 fn open_session(
     over: &CancellationToken,
     mut members: watch::Receiver<Members>,
     examine: broadcast::Receiver<String>,
 ) -> (SessionHandle, Writer) {
-    // The first members are those in the worker's cluster.toml.
+    // The worker already knows the initial members from its cluster.toml.
     if members.borrow().changes > 0 {
         members.mark_changed();
     }
+
     let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
     let (acknowledgements, acknowledged) = Acknowledgements::new();
     let closing = Closing::new(over);
@@ -141,7 +149,7 @@ struct Writer {
     messages: mpsc::Receiver<CoordinatorMessage>,
     acknowledged: watch::Receiver<u64>,
     members: watch::Receiver<Members>,
-    /// See [`Hosts`].
+    /// The probe keys broadcast by [`HostInspector`].
     examine: broadcast::Receiver<String>,
     closing: Closing,
     ended: bool,
@@ -154,6 +162,7 @@ impl Writer {
         if self.ended {
             return None;
         }
+
         let (mut are_news, mut examine) = (false, String::new());
         let json = tokio::select! {
             biased;
@@ -171,6 +180,7 @@ impl Writer {
             Ok(()) = self.acknowledged.changed() => Some(Ok(Vec::new())),
             else => None,
         };
+
         let frame = match json {
             Some(Ok(json)) => {
                 let acknowledged = *self.acknowledged.borrow_and_update();
@@ -192,12 +202,13 @@ impl Writer {
             Some(Err(error)) => Err(Status::internal(format!("cannot encode an order: {error}"))),
             None => Err(self.closing.status()),
         };
+
         self.ended = frame.is_err();
         Some((frame, self))
     }
 }
 
-/// Reads the frames of a worker in order, and passes them on to the leader.
+/// Reads a worker's frames in order, and forwards them to the leader.
 struct Reader {
     session: SessionId,
     service: SessionService,
@@ -240,23 +251,27 @@ impl Reader {
         let WorkerMessage::Hello(mut hello) = message else {
             return Err(Status::invalid_argument("the first message of a session must be a hello"));
         };
+
         self.check(&hello)?;
         if self.handle.claim.is_none() {
             let TokenCheck { keys, workers } = &self.service.token;
             workers.admit(keys, self.session.0, self.handle.closing.clone(), &hello)?;
         }
+
         if let Some(claim) = &self.handle.claim {
             let found = claim.check(&self.service.peers.raft.records())?;
             if let Some(command) = claim.bind(found, &hello.isolation)? {
-                // The worker tries again.
+                // `Unavailable` makes the worker retry.
                 let bound = record(&self.leadership, command).await;
                 bound.map_err(|status| Status::unavailable(status.message().to_owned()))?;
             }
         }
-        // The leader must not know the secret.
+
+        // Keep the secret out of the leader's state.
         hello.token = Secret::new("");
         // Heavy tasks need the token.
         hello.takes_offloads &= self.handle.claim.is_none();
+
         let (worker, tasks) = (hello.name.to_string(), hello.tasks.len());
         info!(session = self.session.0, %worker, tasks, "a worker has connected");
         self.handle.acknowledgements.forwarded(sequence);
@@ -303,12 +318,14 @@ impl Reader {
             if let Some(claim) = &self.handle.claim {
                 claim.confine(&mut message, &self.service.peers.raft.records());
             }
+
             if sequence <= last {
                 return Err(Status::invalid_argument(format!(
                     "frame {sequence} came after frame {last}: the numbers must increase"
                 )));
             }
             last = sequence;
+
             let is_due =
                 matches!(message, WorkerMessage::Logs { .. }) && heard.elapsed() >= LINES_HEARTBEAT;
             self.act(sequence, message).await?;
@@ -327,7 +344,7 @@ impl Reader {
                 self.handle.acknowledgements.logged(sequence);
                 Ok(())
             }
-            // Answers are not recorded, so they are not acknowledged.
+            // Query responses are not recorded, so they are not acknowledged.
             WorkerMessage::Flight { request, task, log, why } => {
                 self.service.questions.answer(request, &task, log.map(Answer::Flight).ok_or(why));
                 Ok(())
@@ -403,13 +420,15 @@ mod tests {
         assert_eq!(frame.acknowledged, 3);
         let parsed = serde_json::from_slice::<CoordinatorMessage>(&frame.json).expect("parses");
         assert_eq!(parsed, order(1));
+
         // An older acknowledgement is ignored.
         handle.acknowledge(2);
         handle.acknowledge(5);
         let (frame, writer) = writer.next().await.expect("a frame");
         let frame = frame.expect("an acknowledgement");
         assert_eq!((frame.acknowledged, frame.json.len()), (5, 0));
-        // Earlier orders are still sent, and the first reason counts.
+
+        // Queued orders are still sent, and the first close reason wins.
         handle.send(order(2));
         handle.close(Status::aborted("superseded"));
         handle.close(Status::aborted("later"));
@@ -427,8 +446,10 @@ mod tests {
             handle.send(order(1));
         }
         assert!(!writer.closing.token.is_cancelled());
+
         handle.send(order(1));
         assert!(writer.closing.token.is_cancelled());
+
         for _ in 0..OUTBOX_MAX {
             let (frame, next) = writer.next().await.expect("a frame");
             assert!(frame.is_ok());

@@ -1,4 +1,5 @@
-//! The leader's side of a worker's session.
+//! The handle through which the leader sends *orders* (its messages) and acknowledgements to one
+//! connected worker.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +15,10 @@ use tonic::Status;
 use crate::rpc::identity::Claim;
 use crate::rpc::status::leadership_lost;
 
-/// Largest number of orders that wait for a slow worker.
+/// The number of orders that can be queued for a slow worker.
 pub(crate) const OUTBOX_MAX: usize = 256;
 
-/// Ends a session and tells the worker why.
+/// Closes a session, and keeps the reason to send to the worker.
 #[derive(Clone)]
 pub(crate) struct Closing {
     pub(crate) token: CancellationToken,
@@ -40,7 +41,7 @@ impl Closing {
     }
 }
 
-/// The last frames of a session that were handled.
+/// The latest sequence number at each stage of frame handling.
 #[derive(Default)]
 struct Progress {
     /// The last frame that was passed on to the leader.
@@ -51,8 +52,8 @@ struct Progress {
     logged: u64,
 }
 
-/// The acknowledgements of a session. The worker keeps each frame until it is acknowledged. Log lines are
-/// acknowledged when all frames before them are committed.
+/// Tracks which of a session's frames can be acknowledged. The worker keeps each frame until then.
+/// Log lines are acknowledged once all earlier frames are committed.
 pub(crate) struct Acknowledgements {
     progress: Mutex<Progress>,
     acknowledged: watch::Sender<u64>,
@@ -65,9 +66,10 @@ impl Acknowledgements {
     }
 
     fn update(&self, change: impl FnOnce(&mut Progress)) {
-        // The three numbers are always valid, also after a panic.
+        // The progress stays valid even if a thread panics while holding the lock.
         let mut progress = lock(&self.progress);
         change(&mut progress);
+
         let is_idle = progress.committed >= progress.forwarded;
         let logged = if is_idle { progress.logged } else { 0 };
         let sequence = progress.committed.max(logged);
@@ -98,13 +100,13 @@ pub(crate) struct SessionHandle {
     pub(crate) acknowledgements: Arc<Acknowledgements>,
     pub(crate) closing: Closing,
     pub(crate) offloads: Arc<Mutex<Offloads>>,
-    /// Absent: the worker holds no points back.
+    /// `None` if the worker does not buffer metric points.
     pub(crate) uploads: Option<Arc<Uploads>>,
-    /// Absent: the worker has the token.
+    /// `None` if the worker uses the cluster token.
     pub(crate) claim: Option<Claim>,
 }
 
-/// The requests for uploads that have no answer yet.
+/// The metric upload requests that the worker has not confirmed yet.
 #[derive(Default)]
 pub(crate) struct Uploads {
     last_request: AtomicU64,
@@ -118,19 +120,20 @@ pub(crate) struct Offloads {
     waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
 }
 
-/// Cancels a request that has no answer yet when it is dropped.
+/// Cancels an unfinished offload request when dropped.
 struct Cancel<'a>(&'a SessionHandle, u64);
 
 impl Drop for Cancel<'_> {
     fn drop(&mut self) {
-        if lock(&self.0.offloads).waiting.remove(&self.1).is_some() {
-            self.0.send(CoordinatorMessage::Offload { request: self.1, task: None });
+        let Self(session, request) = *self;
+        if lock(&session.offloads).waiting.remove(&request).is_some() {
+            session.send(CoordinatorMessage::Offload { request, task: None });
         }
     }
 }
 
 impl SessionHandle {
-    /// Has the worker run a heavy task. `None`: the session has ended first.
+    /// Runs a heavy task on the worker. Returns `None` if the session ends first.
     pub(crate) async fn offload(&self, task: Offload) -> Option<Outcome> {
         let (reply, outcome) = oneshot::channel();
         let request = {
@@ -139,19 +142,21 @@ impl SessionHandle {
             offloads.waiting.insert(offloads.last_request, reply);
             offloads.last_request
         };
+
         let _cancel = Cancel(self, request);
         self.send(CoordinatorMessage::Offload { request, task: Some(Box::new(task)) });
         self.closing.token.run_until_cancelled(outcome).await?.ok()
     }
 
-    /// Takes the worker's answer to [`Self::offload`].
+    /// Delivers the worker's response to [`Self::offload`].
     pub(crate) fn offloaded(&self, request: u64, outcome: Outcome) {
         if let Some(reply) = lock(&self.offloads).waiting.remove(&request) {
             let _ = reply.send(outcome);
         }
     }
 
-    /// Returns when the worker has tried to upload the points of a workload's idle replicas, or the session has ended.
+    /// Requests an upload of the metric points of a workload's idle replicas. Returns once the
+    /// worker has tried, or the session has ended.
     pub(crate) async fn upload(self, workload: Name) {
         let Some(uploads) = &self.uploads else { return };
         let request = uploads.last_request.fetch_add(1, Ordering::Relaxed);
@@ -161,7 +166,7 @@ impl SessionHandle {
         let _ = self.closing.token.run_until_cancelled(done).await;
     }
 
-    /// Takes the worker's answer to [`Self::upload`].
+    /// Delivers the worker's response to [`Self::request_upload`].
     pub(crate) fn uploaded(&self, request: u64) {
         if let Some(reply) = self.uploads.as_ref().and_then(|it| lock(&it.waiting).remove(&request))
         {
@@ -169,7 +174,7 @@ impl SessionHandle {
         }
     }
 
-    /// Queues an order. The session ends if too many orders wait.
+    /// Queues an order, or closes the session if the outbox is full.
     pub(crate) fn send(&self, message: CoordinatorMessage) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.outbox.try_send(message) {
             self.close(Status::resource_exhausted(format!(
@@ -197,13 +202,16 @@ mod tests {
     fn log_lines_are_acknowledged_after_the_frames_before_them() {
         let (acknowledgements, acknowledged) = Acknowledgements::new();
         let now = || *acknowledged.borrow();
+
         acknowledgements.forwarded(1);
         acknowledgements.logged(2);
         assert_eq!(now(), 0, "the frame before the lines is not committed yet");
+
         acknowledgements.committed(1);
         assert_eq!(now(), 2, "all frames are committed");
         acknowledgements.logged(3);
         assert_eq!(now(), 3);
+
         acknowledgements.forwarded(4);
         acknowledgements.logged(5);
         acknowledgements.forwarded(6);

@@ -1,4 +1,5 @@
-//! Gives records in answers the names that their users have chosen. Their ids stay the full names.
+//! Replaces project-qualified record names in responses with the short names that users chose.
+//! Record ids keep the full name.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +11,10 @@ use serde_json::value::{RawValue, to_raw_value};
 
 type Members = BTreeMap<String, Box<RawValue>>;
 
-/// Changes an answer with one record, or a page. Only for a caller of one project does the short name mean the record again.
+/// Shortens the names in a response with one record or a page of records. Applies only to callers
+/// limited to one project, for whom short names are unambiguous.
 pub(crate) fn shorten(rights: &Rights, json: Vec<u8>) -> Vec<u8> {
-    // The others put names into addresses.
+    // Other frontends put names into URLs, so they need the full name.
     let shows_names = matches!(rights.caller.front, Front::CommandLine | Front::SageMaker);
     let changed = rights.only_project().filter(|_| shows_names).and_then(|project| {
         let text = str::from_utf8(&json).ok().filter(|it| it.contains(full_name::MARK))?;
@@ -34,10 +36,11 @@ pub(crate) fn shorten(rights: &Rights, json: Vec<u8>) -> Vec<u8> {
 
 fn rename(listed: &mut Members, project: &str) -> Option<()> {
     let text = |json: &RawValue| serde_json::from_str::<String>(json.get()).ok();
-    // Their endpoint knows them by this name.
+    // An endpoint refers to its replicas by their full name.
     if text(listed.get("kind")?)? == KIND_REPLICAS {
         return None;
     }
+
     let json = listed.get_mut("record")?;
     let mut record: Members = serde_json::from_str(json.get()).ok()?;
     let name = record.get_mut("name")?;

@@ -1,4 +1,5 @@
-//! Checks the cluster token of callers. It is compared in constant time and never part of a message.
+//! Checks callers' cluster tokens. The token is compared in constant time and never appears in an
+//! error message.
 
 use api::protocol::connect::TOKEN_KEY;
 use store::SigningKeys;
@@ -8,7 +9,7 @@ use tonic::{Request, Status};
 
 use crate::rpc::token_workers::TokenWorkers;
 
-/// gRPC metadata key of a refusal whose reason is a retired token.
+/// The gRPC metadata key that marks a refusal caused by a retired token.
 const RETIRED_KEY: &str = "cohort-token-retired";
 
 /// Refuses every call without the cluster token.
@@ -24,17 +25,17 @@ impl TokenCheck {
         Self { keys, workers: TokenWorkers::default() }
     }
 
-    /// Whether `shown` is the cluster token.
+    /// Returns whether `token` is a valid cluster token.
     pub(crate) fn accepts(&self, shown: &[u8]) -> bool {
         self.keys.is_token(shown)
     }
 
-    /// The same, with the reason.
+    /// Like [`Self::accepts`], but returns an error with the reason.
     pub(crate) fn check(&self, shown: &[u8]) -> Result<(), Status> {
         if self.accepts(shown) { Ok(()) } else { Err(self.refusal(shown)) }
     }
 
-    /// The answer to a token that is not accepted.
+    /// Returns the error for a rejected token.
     pub(crate) fn refusal(&self, shown: &[u8]) -> Status {
         if !self.keys.is_retired_token(shown) {
             return refused("wrong cluster token");
@@ -53,19 +54,19 @@ impl Interceptor for TokenCheck {
     }
 }
 
-/// Whether a coordinator has refused a token because it is retired.
+/// Returns whether `status` reports a retired token.
 pub(crate) fn is_retired(status: &Status) -> bool {
     status.metadata().contains_key(RETIRED_KEY)
 }
 
-/// The answer to a caller without the right token.
+/// Returns the error for a missing or wrong token.
 pub(crate) fn refused(what: &str) -> Status {
     Status::unauthenticated(format!(
         "{what}: set `cluster.token_file` to a copy of the coordinator's token file"
     ))
 }
 
-/// The answer to a caller that needs a certificate, and has shown none.
+/// Returns the error for a caller that needs a certificate but presented none.
 pub(crate) fn uncertified() -> Status {
     Status::unauthenticated(
         "only a key works without a certificate: set `tls.certificate` and `tls.key`, or use `cluster login`",
@@ -87,6 +88,7 @@ mod tests {
         ] {
             assert_eq!(check.accepts(shown.as_bytes()), passes, "{shown:?}");
         }
+
         let refusal = check.call(Request::new(())).expect_err("no token");
         assert_eq!(refusal.code(), tonic::Code::Unauthenticated);
         assert!(refusal.message().contains("cluster.token_file"), "{refusal}");

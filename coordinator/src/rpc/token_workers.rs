@@ -1,4 +1,5 @@
-//! The connected workers that have shown a token instead of a key of their own. A renewal must not strand them.
+//! Tracks the connected workers that use the cluster token instead of their own key, so that a
+//! token renewal does not lock them out.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,16 +12,16 @@ use tonic::Status;
 use crate::rpc::session_handle::Closing;
 use crate::rpc::token::refused;
 
-/// One of them.
+/// A connected worker that uses the cluster token.
 #[derive(Clone)]
 pub(crate) struct TokenWorker {
     pub(crate) name: String,
     pub(crate) token: Secret,
-    /// It is of a release that makes the secrets of its tasks itself, from its token.
+    /// Whether the worker runs an earlier release, which derives task secrets from its token.
     pub(crate) is_earlier: bool,
 }
 
-/// All of them, by the numbers of their sessions; cheap to clone.
+/// The token workers by session id. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct TokenWorkers(Arc<Mutex<BTreeMap<u64, TokenWorker>>>);
 
@@ -29,7 +30,8 @@ impl TokenWorkers {
         lock(&self.0).values().cloned().collect()
     }
 
-    /// Lists a worker while its session lasts, and ends that when its token is retired.
+    /// Tracks a worker for as long as its session lasts, and closes the session if its token is
+    /// retired.
     pub(crate) fn admit(
         &self,
         keys: &SigningKeys,
@@ -45,6 +47,7 @@ impl TokenWorkers {
                 "the worker is of an earlier release, which cannot follow a renewed token or signing key: upgrade it",
             ));
         }
+
         let (all, token, mut changes) = (self.clone(), worker.token.clone(), keys.watch());
         lock(&self.0).insert(session, worker);
         tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Sets aside what a removed project has left in the store, so that a later one of its name begins with nothing.
+//! Moves a removed project's files aside, so that a later project with the same name starts empty.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,23 +11,26 @@ use store::{Store, StoreError, keys};
 
 use crate::leader::shared_store::ownership::is_shared;
 
-/// The folders with the files of all projects, if the store is a folder. The second has the keys that end with a slash.
+/// The parents of all project folders in a local store. The second holds the keys that end with a
+/// slash.
 const IN_FOLDER: [&str; 2] = ["buckets/cohort/projects", "buckets/.folders/cohort/projects"];
-/// The same in any other store.
+/// The parent of all project folders in any other store.
 const IN_BUCKET: &str = "files/projects";
 
-/// The handler of [`SET_ASIDE`](coordinator_core::kinds::team::SET_ASIDE). It blocks.
+/// Handles [`SET_ASIDE`](coordinator_core::kinds::team::SET_ASIDE). Does blocking I/O.
 pub(super) async fn set_aside(section: &StoreSection, left: Leftovers) -> Result<(), StoreError> {
     let Leftovers { project, folder, ownership } = left;
-    // Objects move as they are stored.
+    // Disable encryption, so that objects are moved byte for byte.
     let raw = StoreSection { encryption: EncryptionSection::default(), ..section.clone() };
     let store = Store::open(&raw, &raw.uri)?;
+
     // Another cluster may have a project of this name.
     if let Some(own) = &ownership
         && is_shared(&store, Some(own)).await?
     {
         return store::ownership::keep_project(&store, &own.mark, &project).await;
     }
+
     if let Some(root) = store.folder() {
         for all in IN_FOLDER.map(|all| root.join(all)) {
             rename(&all.join(&project), &all.join(&folder))?;
@@ -42,7 +45,9 @@ pub(super) async fn set_aside(section: &StoreSection, left: Leftovers) -> Result
             store.delete(&object.key).await?;
         }
     }
-    // The next project of this name would own these sources, and the lists of the hashes that it has sent.
+
+    // Delete the project's sources and its lists of uploaded hashes, or the next project with this
+    // name would inherit them.
     let own = prefix::of_project(&project);
     let is_own = |key: &str| match Vec::from_iter(key.split('/').skip(2))[..] {
         ["sent", name, ..] => name == project,

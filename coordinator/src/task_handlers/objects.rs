@@ -1,7 +1,9 @@
-//! Looks for the objects that a trigger has not seen yet.
+//! Scans a bucket or folder for objects that a trigger has not fired for yet. An object has
+//! *settled* once it has stayed unchanged for the trigger's `settle` time.
 //!
-//! What it has seen is a list in the store, with a hash of the key and the version of each object. Lists never change: the
-//! leader commits the key of a new one together with its events.
+//! The objects seen so far are kept as a list in the store, with a hash of each object's key and
+//! version. These lists are immutable: the leader commits a new list's key together with the
+//! trigger's events.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -18,46 +20,50 @@ use store::buckets::{find_keys, folder_of, path_of};
 use store::confined::{self, Sandbox};
 use store::{Bucket, Buckets, Object, Store, StoreError};
 
-/// The first byte of a list.
+/// The first byte of a stored list.
 const FORMAT: u8 = 1;
-/// A hash and a time.
+/// A list entry is a 16-byte hash and an 8-byte timestamp.
 const ENTRY_BYTES: usize = 24;
-/// The same as for a listing of S3.
+/// Matches the limit on S3 listings.
 const OBJECTS_MAX: usize = 1_000_000;
-/// Of one look.
 const EVENTS_MAX: usize = 100;
-/// The addresses of one event as JSON. A variable of a command can have 128 KiB.
+/// Limits the JSON size of one event's URIs, since an environment variable can hold only 128 KiB.
 const BATCH_BYTES_MAX: usize = 48 << 10;
-/// Those of all events of a look, which are one transaction.
+/// Limits the URIs of all events from one scan, which are committed in one transaction.
 const LOOK_BYTES_MAX: usize = 128 << 10;
-/// If objects keep arriving, those that have settled wait so many times as long for the others.
+/// While objects keep arriving, settled ones wait for the others for up to this many settle
+/// periods.
 const PATIENCE: u64 = 10;
-/// What programs call a file while they write it.
+/// Suffixes of files that are still being written.
 const UNFINISHED: [&str; 4] = [".tmp", ".part", ".partial", ".crdownload"];
 
-/// When each object was first seen as it is; 0: it is no longer new.
+/// Maps each object version's hash to the time it was first seen, or to 0 once it is no longer new.
 type Known = BTreeMap<[u8; 16], u64>;
 
-/// The handler of [`LOOK`](coordinator_core::kinds::trigger::LOOK). It blocks.
-pub(super) async fn look(section: &StoreSection, look: Look) -> Result<Looked, StoreError> {
-    let Look { objects, folder, seen, number } = look;
+/// Handles [`LOOK`](coordinator_core::kinds::trigger::LOOK). Does blocking I/O.
+pub(super) async fn look(section: &StoreSection, request: Look) -> Result<Looked, StoreError> {
+    let Look { objects, folder, seen, number } = request;
     let store = Store::open(section, &section.uri)?;
     let known = match &seen {
         Some(key) => Some(read(&store, key).await?),
         None => None,
     };
+
     let began = api::now_ms();
     let (place, listed) = list(section, &objects).await?;
     let Change { known, batches, next_ms } =
         compare(&objects, &place.uri, listed, known, (began, api::now_ms()));
     let Some(known) = known else { return Ok(Looked { next_ms, ..Looked::default() }) };
+
     let entries =
         known.iter().flat_map(|(hash, since)| hash.iter().copied().chain(since.to_le_bytes()));
     let key = format!("{folder}/{}-{}", number + 1, store::nonce());
     store.put(&key, [FORMAT].into_iter().chain(entries).collect()).await?;
-    // A leader that was replaced has an older number, so it deletes nothing that is needed.
+
+    // A replaced leader has an older list number, so it cannot delete a list that is still needed.
     let number_of = |key: &str| key.rsplit('/').next()?.split('-').next()?.parse::<u64>().ok();
     store.delete_below(&folder, |key| number_of(key).is_none_or(|it| it >= number)).await?;
+
     let events = batches.iter().map(|batch| facts(&objects, &place, batch)).collect();
     Ok(Looked { seen: Some(key), events, next_ms })
 }
@@ -70,20 +76,21 @@ async fn read(store: &Store, key: &str) -> Result<Known, StoreError> {
             format!("`{key}` in the store is damaged: delete the trigger, and create it again");
         return Err(StoreError::Address(text));
     };
+
     let entry =
         |it: &[u8; ENTRY_BYTES]| Some((*it.first_chunk()?, u64::from_le_bytes(*it.last_chunk()?)));
     Ok(entries.iter().filter_map(entry).collect())
 }
 
-/// What the keys of a listing are relative to.
+/// The location that a listing's keys are relative to.
 struct Place {
-    /// With a slash at its end.
+    /// Ends with a slash.
     uri: String,
-    /// The same, if the objects are files.
+    /// The local path, if the objects are files on this host.
     folder: Option<PathBuf>,
 }
 
-/// All objects that can count.
+/// Lists the objects that can fire the trigger.
 async fn list(
     section: &StoreSection,
     objects: &Objects,
@@ -118,6 +125,7 @@ async fn list(
             )
         }
     };
+
     let start = prefix.rfind('/').map_or(0, |slash| slash + 1);
     let counts = |key: &str| {
         let is_hidden =
@@ -126,6 +134,7 @@ async fn list(
             objects.suffix.is_empty() && UNFINISHED.iter().any(|it| key.ends_with(it));
         key.ends_with(&objects.suffix) && !key.ends_with('/') && !is_hidden && !is_unfinished
     };
+
     let listed = match &place.folder {
         Some(folder) => files(folder, prefix, counts)?,
         None => {
@@ -146,6 +155,7 @@ fn files(
         path: path.display().to_string(),
         problem,
     };
+
     let (mut keys, mut files) = (Vec::new(), Vec::new());
     let found = Sandbox::listing(folder)?.call(|| find_keys(folder, "", prefix, &mut keys));
     found.map_err(|error| failed(folder, error.to_string()))?;
@@ -155,18 +165,19 @@ fn files(
             format!("it has more than {OBJECTS_MAX} files: move old ones away"),
         ));
     }
+
     for key in keys.into_iter().filter(|key| counts(key)) {
         let path = folder.join(&key);
         if confined::is_confined() && path.is_symlink() {
             confined::check_path(&path)?;
         }
         match path.metadata() {
-            // Without the inode, which a copy of the folder would change.
+            // The version omits the inode, which would change if the folder were copied.
             Ok(found) if found.is_file() => {
                 let etag = format!("{} {}", found.mtime(), found.mtime_nsec());
                 files.push(Object { key, bytes: store::bucket_files::size(&path, &found), etag });
             }
-            // A file that is left out would be new the next time.
+            // Fail rather than skip the file, or it would look new on the next scan.
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(failed(&path, error.to_string()));
             }
@@ -177,13 +188,14 @@ fn files(
 }
 
 struct Change {
-    /// Absent: the list stays.
+    /// The updated list, or `None` if the stored one can stay.
     known: Option<Known>,
     batches: Vec<Vec<Object>>,
     next_ms: u64,
 }
 
-/// `root`: what all addresses begin with. The listing was made between `began` and `ended`.
+/// Compares a listing with the previously seen objects, and batches the new ones that have settled.
+/// `root` is the common URI prefix. The listing was made between `started_ms` and `ended_ms`.
 fn compare(
     objects: &Objects,
     root: &str,
@@ -203,13 +215,15 @@ fn compare(
         known.insert(hash, since);
         new.extend((since > 0).then_some((since, object, hash)));
     }
+
     new.sort();
     let settled = new.partition_point(|(since, ..)| settle == 0 || since + settle <= began);
-    // A burst gets as few events as possible.
+    // Emit only full batches until a burst is over, so that it causes as few events as possible.
     let is_over = settled == new.len() || new[0].0 + PATIENCE * settle <= began;
     let batch = objects.batch as usize;
     let ready = if is_over { settled } else { settled - settled % batch };
     let mut next_ms = ended + if ready < new.len() { every.min(settle) } else { every };
+
     let (mut batches, mut batch_bytes, mut bytes) = (Vec::<Vec<Object>>::new(), 0, 0);
     for (_, object, hash) in new.into_iter().take(ready) {
         let size = root.len() + json!(object.key).to_string().len() + 1;
@@ -227,6 +241,7 @@ fn compare(
         known.insert(hash, 0);
         batches.last_mut().into_iter().for_each(|last| last.push(object.clone()));
     }
+
     Change { known: (has_changed || !batches.is_empty()).then_some(known), batches, next_ms }
 }
 
@@ -238,6 +253,7 @@ fn facts(objects: &Objects, place: &Place, batch: &[Object]) -> Facts {
         ("count", batch.len().into()),
         ("bytes", batch.iter().map(|object| object.bytes).sum::<u64>().into()),
     ];
+
     if let ([only], 1) = (batch, objects.batch) {
         facts.extend([("uri", json!(uri(only))), ("key", json!(only.key))]);
         facts.extend(
@@ -261,6 +277,7 @@ mod tests {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) % end
         };
+
         for batch in [1, 3, 1_000] {
             let (every, settle, uri) = (Span::seconds(1), Span::seconds(3), String::new());
             let objects =
@@ -268,11 +285,13 @@ mod tests {
             let mut written: BTreeMap<String, u64> =
                 (0..50).map(|it| (format!("old{it}"), 0)).collect();
             let (mut known, mut fired) = (None, BTreeMap::new());
+
             for second in 1..200 {
                 let now = second * 1_000;
                 for _ in 0..if (2..150).contains(&second) { below(8) } else { 0 } {
                     written.insert(format!("new{}", below(120)), now);
                 }
+
                 let object = |(key, time): (&String, &u64)| Object {
                     key: key.clone(),
                     bytes: *time,
@@ -283,6 +302,7 @@ mod tests {
                 if second > 1 && below(4) == 0 {
                     continue;
                 }
+
                 known = change.known.or(known);
                 assert!(change.batches.iter().all(|it| (1..=batch as usize).contains(&it.len())));
                 for Object { key, bytes: time, .. } in change.batches.concat() {
@@ -290,6 +310,7 @@ mod tests {
                     assert_ne!(fired.insert(key.clone(), time), Some(time), "{key} fired twice");
                 }
             }
+
             written.retain(|key, _| key.starts_with("new"));
             assert_eq!(fired, written, "batches of {batch}");
         }

@@ -1,11 +1,12 @@
-//! The tasks of pipelines that read content: the cache of steps, and property files.
+//! The pipeline tasks that read stored content: step cache lookups and writes, and JSON property
+//! files.
 //!
 //! ```text
 //! pipelines/NAME/cache/KEY.json         a result, by the digest of what it depends on
 //! pipelines/NAME/cache/last/STEP.json   the newest result of a step, to explain a miss
 //! ```
 //!
-//! Every project but the default one has these in a subfolder of `cache`.
+//! Every project except the default one keeps these files in its own subfolder of `cache`.
 
 mod code;
 mod named;
@@ -35,12 +36,11 @@ use store::{Bucket, Buckets, SigningKeys, Store, StoreError, derive_secret, dige
 use self::code::{Chosen, Code};
 use super::{TaskHandlers, of_store};
 
-/// Steps that are looked up at the same time.
 const AT_ONCE: usize = 16;
-/// Largest property file, and largest entry of the cache.
+/// The size limit for property files and cache entries.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Adds the handlers that runs of pipelines need.
+/// Registers the handlers that pipeline runs need.
 pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection, keys: &SigningKeys) {
     handlers.add(&LOOK_UP, &(section.clone(), keys.clone()), look_up);
     handlers.add(&KEEP, section, async |section, keep| {
@@ -58,11 +58,11 @@ async fn look_up(
     Ok(Content::open(section)?.look_up(lookup, &keys).await)
 }
 
-/// The store, and what one task has read of it.
+/// Accesses the step cache for one task, and memoizes what it reads from the store.
 struct Content {
     section: StoreSection,
     store: Store,
-    /// The output of one step is the input of the next.
+    /// Memoized data digests, since one step's output is often the next step's input.
     digests: RefCell<BTreeMap<String, String>>,
     code: RefCell<BTreeMap<String, Rc<Code>>>,
     packages: OnceCell<BTreeSet<String>>,
@@ -71,11 +71,10 @@ struct Content {
 impl Content {
     fn open(section: StoreSection) -> Result<Self, TaskError> {
         let store = Store::open(&section, &section.uri).map_err(of_store)?;
-        let (digests, code, packages) = Default::default();
-        Ok(Self { section, store, digests, code, packages })
+        Ok(Self { section, store, digests: RefCell::default(), code: RefCell::default(), packages: OnceCell::new() })
     }
 
-    /// Looks up the steps that are ready, then those that their hits have made ready, and so on.
+    /// Looks up the steps that are ready, then the steps unblocked by those cache hits, and so on.
     async fn look_up(&self, mut lookup: Lookup, keys: &SigningKeys) -> Vec<Found> {
         let (mut left, mut all) = (std::mem::take(&mut lookup.steps), Vec::new());
         loop {
@@ -85,8 +84,9 @@ impl Content {
             if ready.is_empty() {
                 return all;
             }
-            let found = stream::iter(&ready).map(|step| self.find(step, &lookup, keys));
-            for found in found.buffered(AT_ONCE).collect::<Vec<_>>().await {
+
+            let lookups = stream::iter(&ready).map(|step| self.find(step, &lookup, keys));
+            for found in lookups.buffered(AT_ONCE).collect::<Vec<_>>().await {
                 if let Ok(CacheEntry { properties, record, run, .. }) = &found.entry {
                     let (state, properties) = (StepState::Cached, properties.clone());
                     let (record, from_run) = (Some(record.clone()), Some(run.clone()));
@@ -110,7 +110,7 @@ impl Content {
         Found { name: step.name.clone(), inputs, entry }
     }
 
-    /// What a step depends on, and which files are its code.
+    /// Returns a step's inputs, and the filter that selects its code files.
     async fn inputs(
         &self,
         step: &Candidate,
@@ -132,6 +132,7 @@ impl Content {
                 }
             }
         };
+
         let mut chosen = Chosen::new(step.cache.code.as_ref(), &lookup.not_code, &action);
         let started = Chosen::new(Some(&Vec::new()), &[], &action);
         let mut parts = Parts::of(step, action, lookup)?;
@@ -147,8 +148,10 @@ impl Content {
             }
             parts.inputs.code = digest(&json!(files));
         }
+
         let Parts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
-        // Without the first key, the digest of a secret lets nobody test a guess. Another key would empty the cache.
+        // Key each secret's digest, so that nobody can test guesses against it. Always use the
+        // first signing key, because switching keys would invalidate the cache.
         let secret = |(name, sealed): &(String, String)| {
             let value = keys.open(name, sealed);
             let value = value.as_ref().map_or(sealed.as_str(), Secret::reveal);
@@ -158,12 +161,14 @@ impl Content {
         let shell = uses_shell
             .then(|| (&lookup.shell, self.packages.get_or_init(|| code::packages(&lookup.shell))));
         inputs.environment = digest(&json!([secrets, shell, env!("CARGO_PKG_VERSION")]));
+
         for data in &mut inputs.data {
             data.digest = self.digest(data).await?;
             if data.digest.is_empty() {
                 return Err(format!("the leader finds nothing at {}", data.uri));
             }
         }
+
         self.look_at_named(&mut inputs).await?;
         if has_program {
             inputs.leave_out(inputs.beyond());
@@ -171,7 +176,7 @@ impl Content {
         Ok((inputs, chosen))
     }
 
-    /// The entry for these inputs, or why there is none.
+    /// Returns the cache entry for these inputs, or the reason for the miss.
     async fn result(
         &self,
         step: &Candidate,
@@ -182,6 +187,7 @@ impl Content {
         if lookup.is_fresh {
             return Err("the run does not use the cache".into());
         }
+
         let Lookup { pipeline, part, .. } = lookup;
         let Some(mut entry) = self.entry(&key(pipeline, part, &inputs.key())).await? else {
             let last = self.entry(&last_key(pipeline, part, &step.name)).await?;
@@ -189,10 +195,12 @@ impl Content {
             let changes = self.changes(inputs, &last.inputs, chosen).await;
             return Err(format!("changed since run `{}`: {}", last.run, changes.join(", ")));
         };
+
         if step.cache.expire_ms.is_some_and(|age| entry.time_ms.saturating_add(age) < lookup.now_ms)
         {
             return Err(format!("its result of run `{}` has expired", entry.run));
         }
+
         for output in &entry.outputs {
             let what = match self.digest(output).await? {
                 now if now == output.digest => continue,
@@ -201,6 +209,7 @@ impl Content {
             };
             return Err(format!("its output of run `{}` was {what}: {}", entry.run, output.uri));
         }
+
         entry.inputs.unchecked.clone_from(&inputs.unchecked);
         if let Some(uri) = self.changed_named(&mut entry.inputs, inputs).await? {
             return Err(format!("changed since run `{}`: its data ({uri})", entry.run));
@@ -222,10 +231,12 @@ impl Content {
         ];
         let parts = parts.into_iter().filter(|(_, now, last)| now != last);
         let mut changes = Vec::from_iter(parts.map(|(what, ..)| what.to_owned()));
+
         if now.code != last.code {
             let paths = self.edited(now, last, |it| chosen.has(it)).await;
             changes.push(paths.map_or("its code".to_owned(), |it| format!("its code ({it})")));
         }
+
         let pairs = now.data.iter().zip(&last.data);
         let differ =
             pairs.filter(|(now, last)| (&now.label, &now.digest) != (&last.label, &last.digest));
@@ -233,7 +244,8 @@ impl Content {
         changes
     }
 
-    /// The first of the files that differ between the folders of two runs, if any are known to.
+    /// Lists the first few source files that differ between two runs, or returns `None` if none are
+    /// known to.
     async fn edited(
         &self,
         now: &Inputs,
@@ -243,6 +255,7 @@ impl Content {
         let (now, last) =
             now.source.as_ref().zip(last.source.as_ref()).filter(|(now, last)| now != last)?;
         let (now, last) = (self.code(now).await.ok()?, self.code(last).await.ok()?);
+
         let mut paths =
             Vec::from_iter(now.differences(&last).into_iter().filter(|it| counts(it)).take(4));
         if let Some(fourth) = paths.get_mut(3) {
@@ -251,18 +264,20 @@ impl Content {
         (!paths.is_empty()).then(|| paths.join(", "))
     }
 
-    /// The error says why the result is not kept.
+    /// Stores a step's result in the cache. The error explains why the result was not cached.
     async fn keep(&self, Keep { pipeline, part, step, mut entry }: Keep) -> Result<(), String> {
-        // Otherwise it is not known which content the step has read.
+        // If an input changed during the run, we cannot know which version the step read.
         for data in &entry.inputs.data {
             if self.digest(data).await? != data.digest {
                 return Err(format!("{} has changed while it ran", data.uri));
             }
         }
+
         self.settle_named(&mut entry.inputs).await?;
         for output in &mut entry.outputs {
             output.digest = self.digest(output).await?;
         }
+
         let (json, keys) = (
             json!(entry).to_string(),
             [key(&pipeline, &part, &entry.inputs.key()), last_key(&pipeline, &part, &step)],
@@ -279,18 +294,21 @@ impl Content {
         }
     }
 
-    /// Empty if nothing is there. That of a single file begins with its size and a space.
+    /// Returns the digest of the data at a URI, or an empty string if there is none. A single
+    /// file's digest starts with its size and a space.
     async fn digest(&self, Data { uri, rule, .. }: &Data) -> Result<String, String> {
         let known = format!("{rule:?} {uri}");
         if let Some(digest) = self.digests.borrow().get(&known) {
             return Ok(digest.clone());
         }
+
         let buckets = match (Buckets::at(&self.section, uri), rule) {
             (Buckets::Folder(all), Some(_)) => Some(all),
             _ => folder_of(uri, &self.section),
         };
         let rule = rule.or(buckets.as_ref().map(|_| Rule::Prefix));
         let selection = rule.map(|rule| Selection { rule, buckets });
+
         let path = uri.strip_prefix("file://").map(Path::new);
         let is_absent = path.is_some_and(|path| !path.exists());
         let digest = match digest_content(uri.clone(), selection, self.section.clone()).await {
@@ -303,6 +321,7 @@ impl Content {
             Err(error) if is_absent || error.is_not_found() => String::new(),
             Err(error) => return Err(format!("the leader cannot read {uri}: {error}")),
         };
+
         self.digests.borrow_mut().insert(known, digest.clone());
         Ok(digest)
     }
@@ -311,20 +330,23 @@ impl Content {
         if let Some(code) = self.code.borrow().get(&source.digest) {
             return Ok(Rc::clone(code));
         }
+
         confined::check(&Address::Source(source.digest.clone()))?;
         let code = Rc::new(Code::read(&self.store, source).await?);
         self.code.borrow_mut().insert(source.digest.clone(), Rc::clone(&code));
         Ok(code)
     }
 
-    /// A value in a JSON file.
+    /// Reads the value at a JSON path in a property file.
     async fn read(&self, InFile { uri, path }: &InFile) -> Result<Value, TaskError> {
-        // An address that ends with a slash and the name of a file were joined with another one.
+        // Collapse the double slash that results from appending a file name to a URI with a
+        // trailing slash.
         let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
         let wrong =
             |problem: &dyn std::fmt::Display| TaskError::lasting(format!("{uri}: {problem}"));
         confined::check(&Address::Read(uri.clone())).map_err(of_store)?;
+
         let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
         let mut json = Vec::new();
         if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {
@@ -348,9 +370,11 @@ impl Content {
                 json = bucket.read(&object, range).await.map_err(of_store)?.into();
             }
         }
+
         if json.len() as u64 > FILE_BYTES_MAX {
             return Err(wrong(&format!("expected at most {FILE_BYTES_MAX} bytes")));
         }
+
         let document: Value =
             serde_json::from_slice(&json).map_err(|e| wrong(&format!("it is not JSON: {e}")))?;
         let path: JsonPath = path.parse().map_err(|problem| wrong(&problem))?;

@@ -13,21 +13,20 @@ use reqwest::{Client, Url, redirect};
 use sha2::Sha256;
 use store::SigningKeys;
 
-/// For the whole attempt.
+/// The time limit for a whole delivery attempt.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The name with which the key for an address is encrypted, so that nobody can send its signatures to another one. The error
-/// is a message for the user.
-pub fn sealed_as(url: &str, secret: &Secret) -> Result<String, String> {
+/// Validates a webhook secret and returns the name under which it is encrypted. The name includes
+/// the URL, so that nobody can redirect the signed requests elsewhere. The error is a message for
+/// the user.
+pub fn sealed_as(url: &str, secret: &Secret) -> Result<String, WebhookSecretError> {
     key(secret).map(|_| format!("webhook {url}"))
 }
 
-fn key(secret: &Secret) -> Result<Vec<u8>, String> {
+fn key(secret: &Secret) -> Result<Vec<u8>, WebhookSecretError> {
     let text = secret.reveal().trim();
     let key = BASE64_STANDARD.decode(text.strip_prefix("whsec_").unwrap_or(text)).ok();
-    key.filter(|key| (24..=64).contains(&key.len())).ok_or_else(|| {
-        "expected `whsec_` and 24 to 64 bytes in base64, as from `echo whsec_$(openssl rand -base64 32)`".into()
-    })
+    key.filter(|key| (24..=64).contains(&key.len())).ok_or(WebhookSecretError::Malformed)
 }
 
 fn signature(secret: &Secret, id: &str, seconds: u64, body: &str) -> Result<String, String> {
@@ -37,7 +36,8 @@ fn signature(secret: &Secret, id: &str, seconds: u64, body: &str) -> Result<Stri
     Ok(format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes())))
 }
 
-/// The handler of [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Its error has neither the address nor the answer's body.
+/// Handles [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Errors reveal neither the URL
+/// nor the response body.
 pub(super) async fn deliver(
     keys: &SigningKeys,
     Delivery { url, secret, id, body, rules }: Delivery,
@@ -45,13 +45,16 @@ pub(super) async fn deliver(
     let secret = keys.open(&format!("webhook {url}"), &secret).ok_or(
         "its secret was encrypted for another address or token: give it again with --update",
     )?;
+
     let url = Url::parse(&url).map_err(|error| format!("its address is wrong: {error}"))?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
+
     let client =
         Client::builder().user_agent("cohort").redirect(redirect::Policy::none()).timeout(TIMEOUT);
     let client = match rules {
-        // A second look-up, or that of a proxy, could give other addresses.
+        // Pin the checked addresses. A second DNS lookup, or a proxy's, could return different
+        // ones.
         Some(rules) => {
             let port = url.port_or_known_default().unwrap_or_default();
             client.no_proxy().resolve_to_addrs(host, &allowed(&rules, host, port).await?)
@@ -59,14 +62,16 @@ pub(super) async fn deliver(
         None if is_here => client.no_proxy(),
         None => client,
     };
-    // A host may have no certificates at all.
+    // Skip loading root certificates for plain HTTP, since this host may have none.
     let client = if url.scheme() == "http" { client.tls_certs_only([]) } else { client };
+
     let seconds = api::now_ms() / 1_000;
     let request = (client.build().map_err(cause)?.post(url))
         .header("content-type", "application/json")
         .header("webhook-id", &id)
         .header("webhook-timestamp", seconds)
         .header("webhook-signature", signature(&secret, &id, seconds, &body)?);
+
     match request.body(body).send().await.map_err(cause)?.status() {
         status if status.is_success() => Ok(()),
         status if status.is_redirection() => {
@@ -76,12 +81,13 @@ pub(super) async fn deliver(
     }
 }
 
-/// The addresses of a host to which webhooks may go.
+/// Resolves a host and returns the addresses that the webhook rules allow.
 async fn allowed(rules: &[String], host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::time::timeout(TIMEOUT, tokio::net::lookup_host((host, port))).await;
     let found = found.ok().and_then(Result::ok).into_iter().flatten();
     let allowed = Vec::from_iter(found.filter(|it| webhooks::allows(rules, host, it.ip(), port)));
-    // It does not say which addresses the name has: those may be of a private network.
+
+    // Do not reveal the resolved addresses, which may belong to a private network.
     let text = "the webhook's host has no address to which webhooks may go: check its name, or ask an administrator \
                 for `cluster roles allow-webhooks`";
     if allowed.is_empty() { Err(text.into()) } else { Ok(allowed) }
@@ -96,6 +102,19 @@ fn cause(error: reqwest::Error) -> String {
     format!("cannot reach the webhook: {}", causes.last().unwrap_or(&error))
 }
 
+/// A secret cannot sign webhook requests.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum WebhookSecretError {
+    /// The secret is not a base64 key of a supported length.
+    #[error(
+        "expected `whsec_` and 24 to 64 bytes in base64, as from `echo whsec_$(openssl rand \
+         -base64 32)`"
+    )]
+    Malformed,
+}
+
+api::error_into_message!(WebhookSecretError);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,6 +127,7 @@ mod tests {
             signature(&secret, "msg_1", 1_700_000_000, r#"{"a":"ä"}"#).as_deref(),
             Ok("v1,ILkrjvz5nx0uon2x7LNeR83xqBO0KMPDQZaAva0kKmQ=")
         );
+
         assert!(
             key(&Secret::new("whsec_c2hvcnQ=")).is_err()
                 && key(&Secret::new("not base64")).is_err()

@@ -1,4 +1,6 @@
-//! Finds the files of a monitor's window, and lists them in manifests. `kinds/analysis/window.rs` says which they are.
+//! Finds the files in a model monitor's *window* (the captured requests and labels that one monitor
+//! run analyzes), and lists them in manifests. `kinds/analysis/window.rs` defines which files
+//! belong to a window.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,20 +18,21 @@ use store::buckets::{find_keys, path_of, split};
 use store::capture_owner::is_foreign;
 use store::{Bucket, Buckets, Inputs, Outputs, Store, StoreError};
 
-/// A file is found if it appears within this time after its hour.
+/// A file is still picked up if it appears this long after the hour it belongs to.
 const LATE_MS: u64 = 24 * HOUR_MS;
-/// Of one window. The rest waits for the next one.
+/// Any further files wait for the next window.
 const FILES_MAX: usize = 200_000;
-/// Of the list of files that were seen, and of the manifest of a batch.
+/// The size limit for the list of seen files, and for a batch transform's manifest.
 const LIST_BYTES_MAX: u64 = 64 << 20;
-/// The first byte of such a list. Hashes of the names follow.
+/// The first byte of the list of seen files. The name hashes follow it.
 const FORMAT: u8 = 1;
 
 type Hash = [u8; 12];
-/// The names of files below an address, each after its hour. So the oldest come first.
+/// `(hour, file name)` pairs, which sort oldest first.
 type Files = BTreeSet<(u64, String)>;
 
-/// The manifests of a window. With a `mark`, it lists no requests of other clusters. It blocks.
+/// Writes a window's manifests. If `cluster_marker` is set, skips requests captured by other
+/// clusters. Does blocking I/O.
 pub async fn cut(
     section: &StoreSection,
     window: &Window,
@@ -37,7 +40,7 @@ pub async fn cut(
 ) -> Result<Gathered, StoreError> {
     let Window { source, labels, start_ms, end_ms, manifests, .. } = window;
     let (now, own) = (api::now_ms(), BTreeSet::from([String::new()]));
-    // The clock of a replica can be ahead.
+    // A replica's clock may be ahead of ours.
     let until = now + HOUR_MS;
     let list_requests = async |from_ms, to_ms| {
         let mut files = list(section, &source.uri, &source.folders, from_ms, to_ms).await?;
@@ -60,17 +63,19 @@ pub async fn cut(
                 Some(uri) => list(section, uri, &own, cursor.hour_ms, until).await?,
                 None => list_requests(cursor.hour_ms, until).await?,
             };
+
             let store = Store::open(section, &section.uri)?;
             let (new, hour_ms, seen) =
                 choose(listed, cursor.hour_ms, &read(&store, cursor).await?, now);
             let seen = write(&store, folder, cursor, &seen).await?;
             gathered.cursor = Some(Cursor { time_ms: *end_ms, hour_ms, seen });
             gathered.files = new.len() as u64;
+
             match new.first().filter(|_| labels.is_some()) {
                 None if labels.is_none() => (new, Files::new()),
                 None => Default::default(),
                 Some((oldest, _)) => {
-                    // A label can be here before its request.
+                    // A label can arrive before its request, so give the request time to appear.
                     tokio::time::sleep(Duration::from_millis(SETTLE_MS)).await;
                     let since = oldest.saturating_sub(*labels_within_ms);
                     (list_requests(since, until).await?, new)
@@ -78,6 +83,7 @@ pub async fn cut(
             }
         }
     };
+
     gathered.lacks = match (labels, source.is_batch) {
         (Some(uri), _) if labelled.is_empty() => Some(format!("no labels have arrived in `{uri}`")),
         _ if !data.is_empty() => None,
@@ -87,6 +93,7 @@ pub async fn cut(
     if gathered.lacks.is_some() {
         return Ok(gathered);
     }
+
     let names = |files: Files| Vec::from_iter(files.into_iter().map(|(_, name)| name));
     let data = match source.is_batch {
         true => batches(section, &source.uri, names(data)).await?,
@@ -97,8 +104,10 @@ pub async fn cut(
         Buckets::Folder(all) => Some(all),
         Buckets::Server(_) => None,
     };
+
     for (channel, (prefix, names)) in [(DATA, data)].into_iter().chain(labelled) {
-        // The requests of some days are a long list, and one that a former leader writes is as good.
+        // Reuse one file for the long list of several days' requests. A previous leader's version
+        // of it is just as good.
         let file = match (channel, labels, &window.selects) {
             (DATA, Some(_), Selects::New { .. }) => "requests.json".to_owned(),
             _ => format!("{}/{channel}-{}.json", hour_folder(window.time_ms), store::nonce()),
@@ -110,7 +119,8 @@ pub async fn cut(
     Ok(gathered)
 }
 
-/// The files that are new, the hour with which the next listing begins, and the files since then that were seen.
+/// Returns the new files, the hour at which the next listing starts, and the hashes of the files
+/// seen since that hour.
 fn choose(
     listed: Files,
     first_hour_ms: u64,
@@ -121,6 +131,7 @@ fn choose(
         listed.into_iter().partition(|(_, it)| seen.contains(&hash(it)));
     let mut new = new.into_iter();
     let taken: Files = new.by_ref().take(FILES_MAX).collect();
+
     let open = now_ms.saturating_sub(LATE_MS) / HOUR_MS * HOUR_MS;
     let hour_ms = new.next().map_or(open, |(left, _)| left.min(open)).max(first_hour_ms);
     let seen = old.iter().chain(&taken).filter(|(hour, _)| *hour >= hour_ms);
@@ -143,19 +154,20 @@ async fn read(store: &Store, cursor: &Cursor) -> Result<BTreeSet<Hash>, StoreErr
     }
 }
 
-/// Writes the list that follows that of `cursor`, and deletes earlier ones.
+/// Writes the next list of seen files, and deletes the lists older than the cursor's.
 async fn write(
     store: &Store,
     folder: &str,
     cursor: &Cursor,
     seen: &BTreeSet<Hash>,
 ) -> Result<Option<String>, StoreError> {
-    // A leader that was replaced has an older cursor, so it deletes nothing that is needed.
+    // A replaced leader has an older cursor, so it cannot delete a list that is still needed.
     let time_of = |key: &str| key.rsplit('/').next()?.split('-').next()?.parse::<u64>().ok();
     let is_kept = |key: &str| {
         Some(key) == cursor.seen.as_deref() || time_of(key).is_none_or(|it| it >= cursor.time_ms)
     };
     store.delete_below(folder, is_kept).await?;
+
     if seen.is_empty() {
         return Ok(None);
     }
@@ -164,7 +176,7 @@ async fn write(
     Ok(Some(key))
 }
 
-/// The files in `URI/FOLDER/yyyy/mm/dd/hh`, for the hours that lie in a range at least partly.
+/// Lists the files in `URI/FOLDER/yyyy/mm/dd/hh` for every hour that overlaps the time range.
 async fn list(
     section: &StoreSection,
     uri: &str,
@@ -175,6 +187,7 @@ async fn list(
     let hours = (start_ms / HOUR_MS..end_ms.div_ceil(HOUR_MS)).map(|hour| hour * HOUR_MS);
     let hours: BTreeMap<String, u64> = hours.map(|hour| (hour_folder(hour), hour)).collect();
     let days: BTreeSet<&str> = hours.keys().filter_map(|it| Some(it.rsplit_once('/')?.0)).collect();
+
     let mut files = Files::new();
     for (folder, day) in folders.iter().flat_map(|it| days.iter().map(move |day| (it, day))) {
         let folder = format!("{folder}/{day}");
@@ -189,10 +202,11 @@ async fn list(
     Ok(files)
 }
 
-/// The objects below a folder of a bucket, by their paths in it.
+/// Lists the objects under a bucket folder, as relative paths.
 async fn names_in(section: &StoreSection, uri: &str) -> Result<Vec<String>, StoreError> {
     let wrong = |problem: &str| StoreError::Address(format!("{uri}: {problem}"));
     let (bucket, key) = split(uri).ok_or_else(|| wrong("expected s3://BUCKET/PREFIX"))?;
+
     let mut names = Vec::new();
     match Buckets::at(section, uri) {
         Buckets::Folder(all) => {
@@ -212,7 +226,7 @@ async fn names_in(section: &StoreSection, uri: &str) -> Result<Vec<String>, Stor
     Ok(names)
 }
 
-/// The bucket and the keys of the files that the manifests of batch transforms list.
+/// Reads batch transform manifests, and returns the bucket URI and keys of the files they list.
 async fn batches(
     section: &StoreSection,
     uri: &str,
@@ -225,10 +239,12 @@ async fn batches(
         let (inputs, found) = Inputs::list(&uri, None, section).await?;
         let object = found.first().map(|(_, it)| it).filter(|it| it.bytes <= LIST_BYTES_MAX);
         let object = object.ok_or_else(|| wrong("it is gone, or too large"))?;
+
         let entries = serde_json::from_slice(&inputs.read(object, 0..object.bytes).await?);
         let entries: Vec<Value> = entries.unwrap_or_default();
         let prefix = entries.first().and_then(|first| first["prefix"].as_str());
         let prefix = prefix.ok_or_else(|| wrong(r#"expected [{"prefix": "s3://…"}, "key", …]"#))?;
+
         for name in &entries[1..] {
             let file = format!("{prefix}{}", name.as_str().unwrap_or_default());
             let (of, key) =
@@ -241,10 +257,12 @@ async fn batches(
             keys.insert(key.to_owned());
         }
     }
+
     Ok((bucket_uri(&bucket.unwrap_or_default()), keys.into_iter().collect()))
 }
 
-/// Leaves the manifests of a transform's data and answers for monitors, as SageMaker does. It blocks.
+/// Writes manifests of a batch transform's inputs and outputs for monitors, as SageMaker does. Does
+/// blocking I/O.
 pub(super) async fn capture(
     section: &StoreSection,
     Captured { batch, folder, file }: Captured,
@@ -254,6 +272,7 @@ pub(super) async fn capture(
     let bucket = bucket_uri(split(data).unwrap_or_default().0);
     let keys = files.iter().map(|(_, object)| object.key.clone()).collect();
     put_manifest(section, (&folder, &format!("input/{file}")), &bucket, keys).await?;
+
     let answers = files.iter().map(|(name, _)| format!("{name}.out")).collect();
     put_manifest(section, (&folder, &format!("output/{file}")), output, answers).await
 }
@@ -269,7 +288,7 @@ async fn put_manifest(
     put(section, folder, file, manifest.to_string().into_bytes()).await
 }
 
-/// Writes a file below a folder of a bucket. Readers see all of it or nothing. It blocks.
+/// Atomically writes a file under a bucket folder. Does blocking I/O.
 pub async fn put(
     section: &StoreSection,
     folder: &str,
@@ -294,7 +313,7 @@ mod tests {
         assert_eq!((rest.len(), hour_ms), (1, 26 * HOUR_MS));
     }
 
-    /// Files arrive up to 20 hours late, runs come at any time, and some of them fail.
+    /// Files arrive up to 20 hours late, monitor runs start at random times, and some runs fail.
     #[test]
     fn each_file_is_in_exactly_one_window_that_counts() {
         for mut seed in 1..20_u64 {
@@ -304,6 +323,7 @@ mod tests {
             };
             let (mut now, mut files, mut checked) = (30 * HOUR_MS, Files::new(), Vec::new());
             let (mut hour_ms, mut seen) = (0, BTreeSet::new());
+
             for round in 0..60 {
                 now += below(if round % 10 == 0 { 50 * HOUR_MS } else { HOUR_MS });
                 for number in 0..below(6) {
@@ -312,6 +332,7 @@ mod tests {
                         format!("{round}-{number}"),
                     ));
                 }
+
                 let listed = files.iter().filter(|(hour, _)| *hour >= hour_ms).cloned().collect();
                 let (new, next_ms, next) = choose(listed, hour_ms, &seen, now);
                 if round == 59 || below(4) > 0 {
@@ -319,6 +340,7 @@ mod tests {
                     checked.extend(new);
                 }
             }
+
             checked.sort();
             assert_eq!(checked, Vec::from_iter(files));
         }

@@ -1,4 +1,5 @@
-//! Who is let in: the cluster token, the cluster id, certificates; and an address that is taken.
+//! Tests connection checks (cluster token, cluster id and certificates), and the errors for a port
+//! that is taken or closed.
 
 use std::net::TcpListener;
 
@@ -28,10 +29,12 @@ async fn a_wrong_token_or_cluster_id_is_refused_and_not_repeated() {
         |token: &'static str, hello| FakeWorker::attach_with(address, token, hello, &config);
     let status = attach(WRONG, hello("w1", 1, Vec::new())).await.err().expect("a wrong token");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
+
     let mut other_token = hello("w1", 1, Vec::new());
     other_token.token = Secret::new(WRONG);
     let status = attach(TOKEN, other_token).await.err().expect("a wrong token in the hello");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
+
     let mut other_cluster = hello("w1", 1, Vec::new());
     other_cluster.cluster_id = "elsewhere".into();
     let status = attach(TOKEN, other_cluster).await.err().expect("another cluster's worker");
@@ -60,6 +63,7 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
         fronts: Default::default(),
         handlers: Default::default(),
     };
+
     let error = Coordinator::start(options).expect_err("the port is taken");
     assert!(matches!(error, CoordinatorError::PortInUse { .. }), "{error}");
     assert!(error.to_string().contains(&address.to_string()), "{error}");
@@ -78,7 +82,7 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
     );
 }
 
-/// A certificate authority and one host's certificate, as PEM files.
+/// Writes a certificate authority and one host certificate as PEM files.
 fn issue(folder: &std::path::Path) -> TlsSection {
     use rcgen::{
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -89,12 +93,14 @@ fn issue(folder: &std::path::Path) -> TlsSection {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = params.clone().self_signed(&authority_key).expect("a certificate");
     let issuer = Issuer::new(params, authority_key);
+
     let key = KeyPair::generate().expect("a key");
     let names = vec![api::protocol::connect::CERTIFICATE_NAME.to_owned()];
     let mut params = CertificateParams::new(names).expect("parameters");
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = params.signed_by(&key, &issuer).expect("a certificate");
+
     let write = |name: &str, text: String| {
         let path = folder.join(name);
         std::fs::write(&path, text).expect("written");
@@ -112,7 +118,8 @@ async fn with_certificates_all_traffic_is_mutual_tls() {
     let folder = tempfile::tempdir().expect("a folder");
     let tls = issue(folder.path());
     let mut group = Group::start_with(3, |config| config.tls = tls.clone()).await;
-    // Raft elected a leader over TLS, a follower forwards over it, a worker attaches over it.
+
+    // The leader election, a forwarded call and a worker session all run over TLS.
     let leader = group.leader().await;
     let follower = *group.coordinators.keys().find(|node| **node != leader).expect("a follower");
     let client = group.client_of(&[group.address(follower)]).await;
@@ -129,6 +136,7 @@ async fn with_certificates_all_traffic_is_mutual_tls() {
         let error = guard("connect", connected).await.expect_err("a stranger");
         assert_eq!(error.exit_class(), ExitClass::Unavailable, "{error}");
     }
+
     // Only a key works without a certificate.
     let only_authority = TlsSection { ca: tls.ca.clone(), ..TlsSection::default() };
     let connected = ClusterClient::connect(&addresses, &only_authority, Secret::new(TOKEN));

@@ -1,5 +1,5 @@
-//! Questions for flight logs reach the ranks' workers through any coordinator; answers touch no
-//! record and wait for no commit.
+//! Tests that queries for flight logs (each rank's recent operations) reach the workers through any
+//! coordinator, and that the responses need no commit.
 
 use crate::support::{FakeWorker, Group, guard, hello, name, rank_address, spec};
 use api::diagnosis::finding::{FlightReport, FlightSource};
@@ -21,7 +21,7 @@ async fn answered(asked: Asked) -> Result<FlightReport, ClientError> {
     guard("an answer", asked).await.expect("no panic")
 }
 
-/// Takes a question for each of so many ranks; gives its number.
+/// Receives the flight log query for each rank, and returns its id.
 async fn take(worker: &mut FakeWorker, ranks: usize) -> u64 {
     let mut number = None;
     for _ in 0..ranks {
@@ -44,13 +44,15 @@ async fn ranks_are_asked_through_a_follower_and_nothing_is_committed() {
     let leader = group.leader().await;
     let follower = (1..=3).find(|node| *node != leader).expect("a follower");
     let client = group.client_of(&[group.address(follower)]).await;
+
     let w1 = hello("w1", 2, Vec::new());
     let mut worker = FakeWorker::attach(group.address(leader), w1).await.expect("attaches");
     client.submit(&spec("a", 2)).await.expect("accepted");
     let (tasks, _) = worker.run_gang(2).await;
     let committed = worker.report(&tasks[0], RankReport::Running { step: api::Step(0) }).await;
     worker.acknowledged(committed).await;
-    // A follower hears of commits a little later.
+
+    // Read the commit index from the leader, because followers lag slightly.
     let at_leader = group.client_of(&[group.address(leader)]).await;
     let before = at_leader.status().await.expect("answers").commit_index;
 
@@ -60,6 +62,7 @@ async fn ranks_are_asked_through_a_follower_and_nothing_is_committed() {
         let (task, log) = (task.clone(), log(task, tag));
         worker.say(WorkerMessage::Flight { request, task, log, why: String::new() }).await;
     }
+
     let report = answered(asked).await.expect("a report");
     let tags: Vec<&str> =
         report.ranks.iter().filter_map(|rank| rank.log.as_ref()).map(|log| &*log.tag).collect();
@@ -67,12 +70,13 @@ async fn ranks_are_asked_through_a_follower_and_nothing_is_committed() {
     assert!(report.ranks.iter().all(|rank| rank.source == FlightSource::Live), "{report:?}");
     assert_eq!(report.ranks[0].host, "test-host");
 
-    // One answers that it has none, one not at all: the report comes all the same, and in time.
+    // One rank has no log and the other never responds. The report must still arrive in time.
     let asked = ask(&client, "a");
     let request = take(&mut worker, 2).await;
     let task = tasks[0].clone();
     let why = "it is stopped".to_owned();
     worker.say(WorkerMessage::Flight { request, task, log: None, why }).await;
+
     let report = answered(asked).await.expect("a report");
     assert!(report.verdict[0].starts_with("rank 0 has no flight log: it is stopped"), "{report:?}");
     assert!(report.verdict[1].starts_with("rank 1 has no flight log: it did not"), "{report:?}");
@@ -86,9 +90,11 @@ async fn what_has_no_flight_log_is_told_clearly() {
     let client = group.client().await;
     let missing = answered(ask(&client, "a")).await.expect_err("no such job");
     assert_eq!(missing.exit_class(), ExitClass::NotFound, "{missing}");
+
     client.submit(&spec("a", 1)).await.expect("accepted");
     let early = answered(ask(&client, "a")).await.expect_err("it has not run");
     assert!(early.to_string().contains("has not run yet"), "{early}");
+
     let w1 = hello("w1", 1, Vec::new());
     let mut worker = FakeWorker::attach(group.address(1), w1).await.expect("attaches");
     let (tasks, _) = worker.run_gang(1).await;
@@ -96,6 +102,7 @@ async fn what_has_no_flight_log_is_told_clearly() {
     let over = answered(ask(&client, "a")).await.expect_err("nothing was kept");
     assert_eq!(over.exit_class(), ExitClass::Conflict, "{over}");
     assert!(over.to_string().contains("no flight log"), "{over}");
+
     let newer = client.flight(&name("a"), Some(9), false).await.expect_err("no such generation");
     assert_eq!(newer.exit_class(), ExitClass::Usage, "{newer}");
 

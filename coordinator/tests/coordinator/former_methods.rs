@@ -1,4 +1,4 @@
-//! The gRPC methods that the release ffd6ef9 had before `Execute`.
+//! Tests the legacy gRPC methods that release ffd6ef9 used before `Execute` replaced them.
 
 use api::pb;
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ async fn the_offered_methods_manage_jobs_and_workers() {
     let mut group = Group::start(1).await;
     let mut rpc = rpc(group.address(1)).await;
     let (kind, name) = (|| "job".to_owned(), || "old".to_owned());
+
     let mut job = json!(spec("old", 2));
     job["parallel"]["reduction"] = "fast".into();
     let submit = pb::SubmitRequest { request_id: "1".into(), spec_json: job.to_string().into() };
@@ -22,19 +23,23 @@ async fn the_offered_methods_manage_jobs_and_workers() {
         rpc.submit(submit.clone()).await.expect_err("no token").code(),
         Code::Unauthenticated
     );
+
     let record = rpc.submit(with_token(submit)).await.expect("submitted").into_inner();
     assert_eq!((&*record.kind, &*record.id), ("job", "old"));
     let list =
         rpc.list(with_token(pb::ListRequest { kind: kind(), id_prefix: String::new() })).await;
     assert_eq!(list.expect("listed").into_inner().records.len(), 1);
+
     let stop = pb::StopRequest { request_id: "2".into(), kind: kind(), name: name() };
     rpc.stop(with_token(stop)).await.expect("stopped");
     let got =
         rpc.get(with_token(pb::GetRequest { kind: kind(), id: name() })).await.expect("found");
     assert_eq!(parse(&got.get_ref().json)["status"]["phase"], "stopped");
+
     let resumed =
         rpc.resume(with_token(pb::ResumeRequest { request_id: "3".into(), name: name() })).await;
     assert_eq!(parse(&resumed.expect("resumed").get_ref().json)["status"]["phase"], "queued");
+
     let flight = pb::FlightRequest { job: "other".into(), ..Default::default() };
     assert_eq!(rpc.flight(with_token(flight)).await.expect_err("no job").code(), Code::NotFound);
     let endpoint = json!({ "name": "e", "model": "none", "listen": "127.0.0.1:0" });
@@ -46,6 +51,7 @@ async fn the_offered_methods_manage_jobs_and_workers() {
         FakeWorker::attach(group.address(1), hello("w1", 1, Vec::new())).await.expect("attached");
     let workers = rpc.workers(with_token(pb::WorkersRequest {})).await.expect("listed");
     assert_eq!(parse(&workers.get_ref().workers_json[0])["name"], "w1");
+
     let drained = rpc
         .drain(with_token(pb::DrainRequest { worker: "w1".into(), deadline_ms: Some(1000) }))
         .await;

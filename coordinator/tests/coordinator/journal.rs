@@ -1,4 +1,4 @@
-//! The journal of logged points when it is full, and when it is damaged.
+//! Tests the journal of logged metric points when it is full, and when it is damaged.
 
 use std::fs;
 
@@ -16,7 +16,8 @@ async fn a_full_journal_refuses_points_and_a_damaged_one_warns_of_its_loss() {
     let created = group.client().await.log(Log { creates: true, ..Log::default() }).await;
     let (run, metric) = (created.expect("created").id, "m".repeat(1_024));
     group.stop_all().await;
-    // This one never flushes.
+
+    // An inactive coordinator never flushes the journal.
     let mut options = group.options(1, None);
     options.is_active = false;
     let mut handle = Coordinator::start(options).expect("starts");
@@ -41,9 +42,11 @@ async fn a_full_journal_refuses_points_and_a_damaged_one_warns_of_its_loss() {
     let damaged = first(first(group.dir.path().join("store/journal")).path());
     fs::write(damaged.path(), "damaged").expect("written");
     group.restart(1).await;
+
     let client = group.client().await;
     let found = client.logged_points(&run, &metric).await.expect("points");
     assert_eq!(found.len() as i64, taken - POINTS);
+
     let selection = Selection { runs: vec![run], ..Selection::default() };
     let warning = client.metrics(&selection).await.expect("curves").remove(0).warning;
     assert!(warning.expect("a warning").contains(&*damaged.file_name().to_string_lossy()));

@@ -1,4 +1,5 @@
-//! Coordinators in this process, and raft groups. One test binary, which is linked once.
+//! Integration tests for in-process coordinators and Raft groups. They share one test binary, so
+//! that it is linked only once.
 
 mod admission;
 mod flight;

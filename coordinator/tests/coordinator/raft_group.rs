@@ -1,4 +1,4 @@
-//! Three coordinators: elections, replication, catching up, and who is not let in.
+//! Tests Raft groups: elections, replication, catching up, and rejecting unauthorized peers.
 
 use std::time::Duration;
 
@@ -28,10 +28,11 @@ async fn what_the_leader_commits_is_on_every_node_and_only_the_leader_commits() 
     }
     assert_eq!(group.converged().await, (1..=20).collect::<Vec<_>>());
 
-    // Again under the same request id: the first outcome, and nothing is written.
+    // Repeating a request id returns the first outcome and writes nothing.
     let before = group.handle(group.leader().await).records();
     assert_eq!(group.commit(counter(7)).await, Outcome::Committed);
-    // Under another id the precondition speaks.
+
+    // With a new request id, the precondition fails.
     let second = Transaction { request_id: "other".into(), ..counter(7) };
     assert!(matches!(group.commit(second).await, Outcome::Conflict { .. }));
     let after = group.handle(group.leader().await).records();
@@ -55,14 +56,17 @@ async fn a_new_leader_takes_over_and_the_old_one_catches_up() {
     for number in 1..=5 {
         group.commit(counter(number)).await;
     }
+
     let old = group.leader().await;
     let term = group.handle(old).status().term;
     group.stop(old).await;
     for number in 6..=10 {
         group.commit(counter(number)).await;
     }
+
     let new = group.leader().await;
     assert!(group.handle(new).status().term > term);
+
     group.restart(old).await;
     group.commit(counter(11)).await;
     assert_eq!(group.converged().await, (1..=11).collect::<Vec<_>>());
@@ -74,22 +78,27 @@ async fn a_node_behind_the_compacted_log_catches_up_by_snapshot() {
     let mut group = Group::start(3, 8).await;
     group.commit(counter(1)).await;
     group.converged().await;
+
     let behind = (group.leader().await + 1) % 3;
     let had = group.handle(behind).status().applied_index;
     group.stop(behind).await;
     for number in 2..=60 {
         group.commit(counter(number)).await;
     }
+
     let leader = group.leader().await;
     let first = group.handle(leader).status().first_index;
     assert!(first > had + 1, "the leader still has entry {}: from {first} on", had + 1);
+
     group.restart(behind).await;
     group.commit(counter(61)).await;
     assert_eq!(group.converged().await, (1..=61).collect::<Vec<_>>());
-    // It took the snapshot over: entries before it never were in its log.
+
+    // The node installed the snapshot, so the entries that it missed were never in its log.
     let status = group.handle(behind).status();
     assert!(status.first_index > had + 1, "{status:?}");
-    // And it is a full member: it can be the majority together with one other.
+
+    // The node is a full member again, and forms a majority with one other node.
     group.stop((0..3).find(|index| *index != behind).expect("three nodes")).await;
     group.commit(counter(62)).await;
     assert_eq!(group.converged().await.len(), 62);
@@ -100,10 +109,12 @@ async fn a_node_behind_the_compacted_log_catches_up_by_snapshot() {
 async fn a_leader_without_a_majority_answers_by_the_deadline_and_steps_down() {
     let mut group = Group::start(3, NO_SNAPSHOTS).await;
     group.commit(counter(1)).await;
+
     let leader = group.leader().await;
     for other in (0..3).filter(|index| *index != leader) {
         group.stop(other).await;
     }
+
     let handle = group.handle(leader).clone();
     let asked = handle.propose(counter(2), Duration::from_millis(100));
     let answer = guard("a proposal without a majority", asked).await;
@@ -111,6 +122,7 @@ async fn a_leader_without_a_majority_answers_by_the_deadline_and_steps_down() {
         matches!(answer, Err(ProposeError::Timeout | ProposeError::NotLeader { .. })),
         "{answer:?}"
     );
+
     status_is(&handle, "stepping down", |status| !status.is_leader && status.leader.is_none())
         .await;
     assert_eq!(
@@ -119,7 +131,7 @@ async fn a_leader_without_a_majority_answers_by_the_deadline_and_steps_down() {
     );
     assert_eq!(counters(&handle), [1]);
 
-    // With the majority back the unknown outcome becomes known by asking again.
+    // Once the majority is back, a retry resolves the unknown outcome.
     group.restart((leader + 1) % 3).await;
     assert_eq!(group.commit(counter(2)).await, Outcome::Committed);
     assert_eq!(group.converged().await, [1, 2]);
@@ -131,16 +143,19 @@ async fn a_node_that_lost_its_folder_stops_itself_and_the_others_go_on() {
     let mut group = Group::start(3, NO_SNAPSHOTS).await;
     group.commit(counter(1)).await;
     group.converged().await;
-    // A follower that has acknowledged: the leader has heard from it.
+
+    // The follower has acknowledged an entry, so the leader knows its folder identity.
     let wiped = (group.leader().await + 1) % 3;
     group.stop(wiped).await;
     std::fs::remove_dir_all(group.dir(wiped)).expect("removable");
     group.restart(wiped).await;
+
     let reason = guard("the wiped node stops", group.handle(wiped).stopped()).await;
     let StopReason::Failed(text) = reason else { panic!("stopped as if asked to") };
     assert!(text.contains("was lost") && text.contains("old id"), "{text}");
     let late = group.handle(wiped).propose(counter(9), Duration::from_secs(5)).await;
     assert_eq!(late, Err(ProposeError::Stopped));
+
     group.stop(wiped).await;
     group.commit(counter(2)).await;
     assert_eq!(group.converged().await, [1, 2]);
@@ -151,6 +166,7 @@ async fn a_node_that_lost_its_folder_stops_itself_and_the_others_go_on() {
 async fn strangers_are_refused_before_their_messages_are_read() {
     let group = Group::start(3, NO_SNAPSHOTS).await;
     group.commit(counter(1)).await;
+
     let address = format!("http://{}", group.members[0].address);
     let garbage = vec![0xff; 64];
     let frame = |from, cluster: &str, message: &[u8]| RaftFrame {
@@ -177,6 +193,7 @@ async fn strangers_are_refused_before_their_messages_are_read() {
         ),
         (Some("right-token"), frame(2, "test", &garbage), Code::DataLoss, "folder"),
     ];
+
     // The last case needs node 1 to have heard from node 2.
     group.converged().await;
     for (token, frame, code, text) in cases {
@@ -187,16 +204,18 @@ async fn strangers_are_refused_before_their_messages_are_read() {
             request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
         }
         request.metadata_mut().insert("cohort-raft-folder", 5.into());
+
         let refused = guard("a refusal", client.step(request)).await.expect_err("let in");
         assert_eq!(refused.code(), code, "{refused}");
         assert!(refused.message().contains(text), "{refused}");
         assert!(!refused.message().contains("right-token"), "{refused}");
     }
+
     group.commit(counter(2)).await;
     group.finish().await;
 }
 
-/// Sends messages as n2, which must not run, to another node.
+/// Sends messages to a node on behalf of n2, which must not be running.
 async fn as_second_node(group: &Group, index: usize, messages: Vec<Message>) {
     let to = group.members[index].node.0;
     let frames = messages.into_iter().map(|mut message| {
@@ -204,13 +223,15 @@ async fn as_second_node(group: &Group, index: usize, messages: Vec<Message>) {
         let message = message.write_to_bytes().expect("encodes");
         RaftFrame { from: 2, to, message, cluster_id: "test".into() }
     });
+
     let mut request = Request::new(tokio_stream::iter(frames.collect::<Vec<_>>()));
     let token = "right-token".parse().expect("ascii");
     request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
     request.metadata_mut().insert("cohort-raft-folder", 5.into());
+
     let address = format!("http://{}", group.members[index].address);
     let mut client = RaftClient::connect(address).await.expect("connects");
-    // Refused or not: what counts is what becomes of the node.
+    // Ignore the response. The tests check only the effect on the node.
     let _ = guard("sending", client.step(request)).await;
 }
 
@@ -239,24 +260,28 @@ async fn a_panic_of_raft_ends_the_node_with_a_message_and_frees_its_folder() {
         append.set_entries(vec![entry].into());
         append
     };
+
     let first = append(8, Entry { term: 8, index: 1, ..Entry::default() });
     as_second_node(&group, 0, vec![first]).await;
     applied(group.handle(0), 1).await;
-    // Claims to follow entry 1, and contradicts it.
+
+    // This message claims to follow entry 1, but overwrites it.
     let mut second = append(9, Entry { term: 9, index: 1, ..Entry::default() });
     (second.index, second.log_term) = (1, 8);
     as_second_node(&group, 0, vec![second]).await;
+
     let reason = guard("the node stops", group.handle(0).stopped()).await;
     let StopReason::Failed(text) = reason else { panic!("stopped as if asked to") };
     assert!(text.contains("conflict with committed entry") && text.contains("n1"), "{text}");
     group.stop(0).await;
-    // What it had is still there.
+
+    // The node's earlier state survives.
     group.restart(0).await;
     status_is(group.handle(0), "the committed entry", |status| status.term == 8).await;
     group.finish().await;
 }
 
-/// A peer that hands on the messages it gets.
+/// A mock peer that passes the messages it receives to the test.
 struct Recorder(mpsc::UnboundedSender<Message>);
 
 #[tonic::async_trait]
@@ -285,8 +310,9 @@ async fn a_snapshot_lost_on_the_way_is_sent_again() {
     }
     let status = group.handle(group.leader().await).status();
     assert!(status.first_index > 2, "{status:?}");
-    // n2 is alive, so raft sends it a snapshot; it never arrives, as often as it is tried. On a busy
-    // machine the lead may change meanwhile: n2 answers whoever leads.
+
+    // n2 appears alive, so the leader sends it a snapshot, but every connection is dropped.
+    // Leadership may change on a busy machine, so n2 always responds to the current leader.
     let listener =
         TcpListener::bind(group.members[1].address.to_string()).await.expect("a free port");
     let be_alive = async || {
@@ -295,16 +321,19 @@ async fn a_snapshot_lost_on_the_way_is_sent_again() {
         let alive = vec![message(MessageType::MsgHeartbeatResponse, term)];
         as_second_node(&group, leader, alive).await;
     };
+
     for _ in 0..6 {
         be_alive().await;
         drop(guard("a connection", listener.accept()).await.expect("accepts"));
     }
-    // Now it would.
+
+    // From now on, n2 accepts connections.
     let (sender, mut received) = mpsc::unbounded_channel();
     let server = tonic::transport::Server::builder()
         .add_service(RaftServer::new(Recorder(sender)))
         .serve_with_incoming(TcpListenerStream::new(listener));
     let server = tokio::spawn(server);
+
     guard("the snapshot", async {
         loop {
             be_alive().await;
@@ -315,8 +344,8 @@ async fn a_snapshot_lost_on_the_way_is_sent_again() {
                     assert!(metadata.index > 1, "{metadata:?}");
                     break;
                 }
-                // One of the lost ones had left the leader's hands: it goes on behind it, and a node
-                // without a log says that it lacks what comes before.
+                // The leader believes that a lost snapshot was delivered, and sends the entries
+                // after it. Reject them, as a node with an empty log would.
                 MessageType::MsgAppend => {
                     let mut refusal = message(MessageType::MsgAppendResponse, next.term);
                     (refusal.index, refusal.reject) = (next.index, true);
@@ -327,6 +356,7 @@ async fn a_snapshot_lost_on_the_way_is_sent_again() {
         }
     })
     .await;
+
     server.abort();
     group.finish().await;
 }
@@ -334,21 +364,23 @@ async fn a_snapshot_lost_on_the_way_is_sent_again() {
 #[tokio::test]
 async fn a_lone_node_leads_at_once_and_keeps_everything() {
     let dir = tempfile::tempdir().expect("a folder");
-    // An election timeout that no test would wait for: a lone node must not need it.
+    // A single node must not wait for the election timeout, so make it far longer than the test.
     let mut options = lone_options(dir.path());
     options.section.election_timeout = Span::seconds(3600);
     options.section.heartbeat_interval = Span::seconds(600);
+
     let mut expected = Vec::new();
     for round in 0..4_u64 {
         let (handle, _service) = RaftNode::start(options.clone()).expect("starts");
         let status = status_is(&handle, "leading", |status| status.is_leader).await;
         assert_eq!(counters(&handle), expected, "after {round} restarts: {status:?}");
+
         // Two processes in one folder would be two nodes with one vote.
         let second = RaftNode::start(options.clone()).expect_err("the folder is in use");
         assert!(matches!(second, StartError::Folder(_)), "{second}");
         assert!(second.to_string().contains("in use by another process"), "{second}");
 
-        // Many at once share appends and disk writes; each is answered.
+        // Concurrent proposals share appends and disk writes, and each gets its own result.
         let numbers: Vec<_> = (round * 25..(round + 1) * 25).collect();
         let proposals =
             numbers.iter().map(|n| handle.propose(counter(*n), Duration::from_secs(30)));
@@ -356,6 +388,7 @@ async fn a_lone_node_leads_at_once_and_keeps_everything() {
         assert!(outcomes.iter().all(|o| *o == Ok(Outcome::Committed)), "{outcomes:?}");
         expected.extend(numbers);
         assert_eq!(counters(&handle), expected);
+
         applied(&handle, handle.status().commit_index).await;
         guard("stop", handle.stop()).await;
         assert_eq!(handle.stopped().await, StopReason::Requested);
@@ -380,10 +413,12 @@ async fn a_transaction_that_is_too_large_is_refused_before_the_log() {
     let (handle, _service) = RaftNode::start(lone_options(dir.path())).expect("starts");
     status_is(&handle, "leading", |status| status.is_leader).await;
     let before = handle.status();
+
     let mut huge = counter(1);
     if let coordinator_core::Write::Put { json, .. } = &mut huge.writes[0] {
         json.resize(5 << 20, b' ');
     }
+
     let error = handle.propose(huge, Duration::from_secs(30)).await.expect_err("too large");
     assert!(matches!(error, ProposeError::TooLarge { .. }), "{error}");
     assert_eq!(handle.status(), before);

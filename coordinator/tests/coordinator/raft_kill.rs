@@ -1,5 +1,5 @@
-//! A lone node is killed (SIGKILL) at random moments; whatever it had acknowledged is there after
-//! each restart. The child is this test binary, started again.
+//! Kills a single Raft node (SIGKILL) at random moments, and checks that everything it acknowledged
+//! survives each restart. The node runs in a child process of this test binary.
 
 use std::io::{BufRead, BufReader, Lines, Write as _};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -12,12 +12,12 @@ use crate::support::guard;
 use coordinator::RaftNode;
 use coordinator_core::Outcome;
 
-/// Makes the child's test do its work; holds its folder.
+/// The environment variable that enables `child_process`, and names its Raft folder.
 const CHILD_DIR: &str = "COHORT_RAFT_CHILD_DIR";
 const KILLS: usize = 30;
 
-/// The child: says what it has, then proposes one counter after the other and says which were
-/// acknowledged, until it is killed. Does nothing when it is run as an ordinary test.
+/// Prints how many counters were recovered, then proposes more and prints each acknowledged one,
+/// until killed. Does nothing when run as an ordinary test.
 #[tokio::test]
 async fn child_process() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
@@ -26,13 +26,15 @@ async fn child_process() {
         // The parent may have stopped reading.
         let _ = writeln!(out, "{word} {number}").and_then(|()| out.flush());
     };
+
     let (handle, _service) = RaftNode::start(lone_options(dir.as_ref())).expect("starts");
     status_is(&handle, "leading", |status| status.is_leader).await;
     let have = counters(&handle);
     let next = have.len() as u64;
     assert_eq!(have, (0..next).collect::<Vec<_>>(), "a gap");
     say("have", next);
-    // The last one again, as a client does that was not answered before the kill.
+
+    // Start by repeating the last proposal, like a client that got no response before the kill.
     for number in next.saturating_sub(1).. {
         let outcome =
             guard("a commit", handle.propose(counter(number), Duration::from_secs(30))).await;
@@ -58,18 +60,19 @@ impl Running {
         Self { child, lines: BufReader::new(out).lines() }
     }
 
-    /// The next number said under `word`; `None` when the child is gone.
+    /// Returns the next number printed after `label`, or `None` once the child has exited.
     fn next(&mut self, word: &str) -> Option<u64> {
         loop {
             let line = self.lines.next()?.ok()?;
-            // The harness writes to the same stream, without a line end before our first one.
+            // The test harness writes to the same stream, and leaves no newline before our first
+            // line.
             if let Some((_, number)) = line.rsplit_once(&format!("{word} ")) {
                 return Some(number.parse().expect("a number"));
             }
         }
     }
 
-    /// Kills it and returns the last acknowledged counter that it got out.
+    /// Kills the child and returns the last acknowledged counter that it printed.
     fn kill(mut self) -> Option<u64> {
         self.child.kill().expect("it is ours");
         self.child.wait().expect("it is ours");
@@ -77,7 +80,7 @@ impl Running {
     }
 }
 
-/// Spins: a sleep is too coarse for a point inside a disk write.
+/// Busy-waits, because a sleep is too coarse to hit the middle of a disk write.
 fn spin(duration: Duration) {
     let end = Instant::now() + duration;
     while Instant::now() < end {
@@ -92,11 +95,12 @@ fn nothing_acknowledged_is_lost_by_kills() {
     println!("SEED={seed}");
     let mut random = Random::new(seed);
     let dir = tempfile::tempdir().expect("a folder");
-    // How many counters have been acknowledged, over all lives.
+
+    // The number of counters acknowledged across all restarts.
     let mut acknowledged = 0;
     for kill in 0..KILLS {
         let mut running = Running::start(dir.path());
-        // One in five dies while it starts: while the log is made, repaired or replayed.
+        // Kill one in five during startup, while the log is being created, repaired or replayed.
         if random.below(5) == 0 {
             spin(Duration::from_micros(random.below(40_000)));
         } else {
@@ -108,10 +112,12 @@ fn nothing_acknowledged_is_lost_by_kills() {
             }
             spin(Duration::from_micros(random.below(3_000)));
         }
+
         if let Some(number) = running.kill() {
             acknowledged = acknowledged.max(number + 1);
         }
     }
+
     let mut running = Running::start(dir.path());
     let have = running.next("have").expect("it comes up");
     assert!(have >= acknowledged, "at the end: {acknowledged} acknowledged, {have} left");

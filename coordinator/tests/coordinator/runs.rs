@@ -1,4 +1,4 @@
-//! Lists of runs and experiments, while the records move between Raft and the archive.
+//! Tests listing runs and experiments while their records move from Raft to the archive.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ fn query(text: &str) -> Query {
     }
 }
 
-/// The names of the runs, in pages of one. Those that are discarded are in brackets.
+/// Lists the matching runs one page at a time, and returns their names. Discarded runs are in
+/// brackets.
 async fn names(client: &ClusterClient, text: &str) -> String {
     let (mut query, mut names) = (Query { limit: Some(1), ..query(text) }, Vec::new());
     loop {
@@ -35,6 +36,7 @@ async fn names(client: &ClusterClient, text: &str) -> String {
                 run.name
             });
         }
+
         query.cursor = cursor;
         if query.cursor.is_none() {
             return names.join(" ");
@@ -47,17 +49,20 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
     let mut group =
         Group::start_with(1, |config| config.coordinator.archive_after = Span::millis(1)).await;
     let client = group.client().await;
+
     let job = JobSpec { experiment: Some("0".into()), ..spec("job", 1) };
     let id =
         client.submit(&job).await.expect("accepted").status.tracking.experiment.expect("an id");
     // This title is also the id of the default experiment.
     assert_eq!(client.experiment_named("0").await.expect("created").id, id);
     assert_eq!(client.experiment("0").await.expect("always there").title, "Default");
+
     let edit = ExperimentEdit { id: Some(id.clone()), ..ExperimentEdit::default() };
     client
         .edit_experiment(ExperimentEdit { title: Some("rates".into()), ..edit.clone() })
         .await
         .expect("renamed");
+
     for (title, experiment, rate, is_discarded) in [
         ("a", &*id, "1e-3", false),
         ("b", &*id, "0.0010", true),
@@ -74,6 +79,7 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
         };
         client.log(log).await.expect("created");
     }
+
     let records = group.dir.path().join("store/records");
     until("a segment", || records.exists()).await;
 
@@ -106,6 +112,7 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
         .expect("discarded");
     assert_eq!(names(&client, "discarded = null").await, "c");
     assert_eq!(names(&client, "discarded != null").await, "[a] [b] [d] [job]");
+
     client
         .edit_experiment(ExperimentEdit { is_discarded: Some(false), ..edit })
         .await
@@ -120,6 +127,7 @@ async fn the_source_of_an_archived_command_stays_for_its_rerun() {
     let mut group =
         Group::start_with(1, |config| config.coordinator.archive_after = Span::millis(1)).await;
     let (client, store) = (group.client().await, group.dir.path().join("store"));
+
     let source = Some(SourceId { week: 1, digest: "0".repeat(64) });
     let command = CommandSpec { source, ..CommandSpec::new(name("old"), vec!["true".into()]) };
     client.submit(&command).await.expect("accepted");
@@ -127,12 +135,13 @@ async fn the_source_of_an_archived_command_stays_for_its_rerun() {
     until("a segment", || store.join("records").exists()).await;
     group.stop_all().await;
 
-    // They are deleted in this order.
+    // Weeks are deleted in order, so once week 2 is gone, week 1 has been considered.
     let [needed, other] = [1, 2].map(|week| store.join(format!("source/{week}/content/a")));
     for file in [&needed, &other] {
         std::fs::create_dir_all(file.parent().expect("one")).expect("created");
         std::fs::write(file, "").expect("written");
     }
+
     group.restart(1).await;
     until("the garbage collection", || !other.exists()).await;
     assert!(needed.exists());

@@ -1,4 +1,5 @@
-//! Three coordinators: any of them answers, and losing the leader costs a running job nothing.
+//! Tests with three coordinators: any of them serves requests, and losing the leader does not
+//! disturb a running job.
 
 use crate::support::{
     FakeWorker, GENERATION, Group, checkpoint, guard, hello, inventory, metrics, name, spec,
@@ -21,7 +22,7 @@ async fn a_follower_passes_every_call_on_to_the_leader() {
     assert_eq!((status.leader, status.coordinators.len()), (Some(NodeId(leader)), 3));
     assert_eq!(status.to_string(), "3 of 3 coordinators answer, a majority: the cluster works");
 
-    // A worker is sent to the leader.
+    // A worker is redirected to the leader.
     let sent_on = FakeWorker::attach(group.address(follower), hello("w1", 1, Vec::new())).await;
     let sent_on = sent_on.err().expect("a follower takes no worker");
     assert_eq!(sent_on.code(), Code::FailedPrecondition);
@@ -37,10 +38,12 @@ async fn a_follower_passes_every_call_on_to_the_leader() {
     let (tasks, _) = worker.run_gang(1).await;
     assert_eq!(client.workers().await.expect("lists").len(), 1);
     assert_eq!(client.jobs().await.expect("lists").len(), 1);
+
     let sequence = worker.log(&tasks[0], 0, &["hello"]).await;
     worker.acknowledged(sequence).await;
     let line = guard("a line", lines.next()).await.expect("one").expect("a line");
     assert_eq!(line.text, "hello");
+
     worker.finish(&tasks).await;
     let mut phases = Vec::new();
     while let Some(event) = guard("an event", events.next()).await {
@@ -62,10 +65,12 @@ async fn losing_the_leader_starts_no_rank_again_and_no_stream_repeats() {
     let job = name("a");
     client.submit(&spec("a", 2)).await.expect("accepted");
     let (tasks, _) = worker.run_gang(2).await;
+
     let mut events = client.watch(&job).await.expect("watches");
     let (tail, follow) = (Some(1), true);
     let request = api::pb::LogsRequest { job: job.to_string(), tail, follow, ..Default::default() };
     let mut lines = client.read_logs(request).await.expect("follows");
+
     let sequence = worker.log(&tasks[0], 0, &["before"]).await;
     worker.report(&tasks[0], RankReport::Step(metrics(1))).await;
     let fact = checkpoint(&tasks[0], 50);
@@ -85,17 +90,19 @@ async fn losing_the_leader_starts_no_rank_again_and_no_stream_repeats() {
     };
     assert_ne!(lost.code(), Code::Unauthenticated, "{lost}");
 
-    // As a worker does: the same incarnation comes back and says what it still runs. What was not
-    // acknowledged is said again.
+    // Like a real worker, reconnect with the same incarnation, list the running tasks, and resend
+    // unacknowledged messages.
     let mut worker =
         FakeWorker::attach_anywhere(&addresses, hello("w1", 2, inventory(&tasks))).await;
     assert_ne!(group.leader().await, leader);
+
     worker.log(&tasks[0], 0, &["before", "after", "last"]).await;
     worker.report(&tasks[0], RankReport::Step(metrics(2))).await;
     let sequence = worker.say(WorkerMessage::Heartbeat).await;
     worker.acknowledged(sequence).await;
     let line = guard("a line", lines.next()).await.expect("one").expect("a line");
     assert_eq!((line.sequence, line.text.as_str()), (1, "after"), "a line was repeated or lost");
+
     worker.finish(&tasks).await;
     for order in worker.early() {
         let is_start = matches!(order, CoordinatorMessage::Start { .. });
@@ -110,6 +117,7 @@ async fn losing_the_leader_starts_no_rank_again_and_no_stream_repeats() {
             _ => {}
         }
     }
+
     let last = last.expect("a status");
     assert_eq!((last.phase, last.generation), (Phase::Succeeded, GENERATION));
     assert_eq!(steps, [1, 2], "steps were lost or repeated");
@@ -126,6 +134,7 @@ async fn without_a_majority_the_message_says_who_is_missing() {
     let (survivor, addresses) = (group.address(others[0]), group.addresses());
     group.stop(leader).await;
     group.stop(others[1]).await;
+
     let client = group.client_of(&addresses).await;
     let error = guard("an answer", client.jobs()).await.expect_err("no majority");
     assert_eq!(error.exit_class(), ExitClass::Unavailable, "{error}");
@@ -138,7 +147,8 @@ async fn without_a_majority_the_message_says_who_is_missing() {
         ),
         "{text}"
     );
-    // Every coordinator is shown, through the only one that can be reached.
+
+    // The only reachable coordinator reports the state of all three.
     let status = group.client_of(&[survivor]).await.status().await.expect("answers");
     let down = status.coordinators.iter().filter(|one| one.state == CoordinatorState::Down);
     assert_eq!((status.leader, down.count()), (None, 2), "{status:?}");

@@ -1,4 +1,5 @@
-//! Raft folders of release ffd6ef9, and records and entries that this release cannot read.
+//! Tests upgrading Raft folders from the legacy release ffd6ef9, and refusing records and entries
+//! that this release cannot read.
 
 use std::path::Path;
 
@@ -14,24 +15,25 @@ use tonic::{Code, Request};
 use crate::raft_support::{Group, counter, counter_key, lone_options};
 use crate::support::guard;
 
-/// A transaction or a snapshot of ffd6ef9.
+/// Encodes a transaction or snapshot in the ffd6ef9 format.
 fn former(value: impl bincode::Encode) -> Vec<u8> {
     bincode::encode_to_vec((1_u8, value), bincode::config::standard()).expect("encodes")
 }
 
-/// The entry of ffd6ef9 that creates a counter.
+/// Returns an ffd6ef9 log entry that creates a counter.
 fn former_entry(index: u64, term: u64, number: u64) -> Entry {
     let Transaction { request_id, preconditions, writes, .. } = counter(number);
     let data = former((request_id, preconditions, writes)).into();
     Entry { index, term, data, ..Entry::default() }
 }
 
-/// Writes the folder of a node of ffd6ef9 whose snapshot has the counters up to `snapshot`.
+/// Writes an ffd6ef9 Raft folder whose snapshot holds the counters up to `snapshot_index`.
 fn write_former(dir: &Path, node: u64, snapshot: u64, commit: u64, log: &[Entry]) {
     let bytes = |message: &dyn protobuf::Message| message.write_to_bytes().expect("encodes");
     let members = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
     let mut metadata = SnapshotMetadata { index: snapshot, term: 1, ..SnapshotMetadata::default() };
     metadata.set_conf_state(members.clone());
+
     let truncated = log[0].index - 1;
     let mut rows = vec![
         ("format", 1_u64.to_le_bytes().to_vec()),
@@ -43,6 +45,7 @@ fn write_former(dir: &Path, node: u64, snapshot: u64, commit: u64, log: &[Entry]
         ("truncated", [truncated, truncated.min(1)].map(u64::to_le_bytes).concat()),
     ];
     rows.extend((snapshot > 0).then(|| ("snapshot", bytes(&metadata))));
+
     let mut plain = former((snapshot, snapshot, 0_u64));
     for number in 1..=snapshot {
         plain.extend(&former((counter_key(number), number, number.to_string()))[1..]);
@@ -71,12 +74,14 @@ async fn three_folders_with_different_logs_are_still_a_group() {
     let mut group = Group::start_some(3, &[], 100_000).await;
     let entry = |index| former_entry(index, if index > 8 { 3 } else { 1 }, index);
     let log: Vec<Entry> = (1..=12).map(entry).collect();
+
     write_former(&group.dir(0), 1, 8, 12, &log[4..]);
-    // This one has heard of an upgraded leader before it was upgraded itself.
+    // Node 2 received an entry from an upgraded leader before its own upgrade.
     let upgraded = Entry { data: counter(13).encode().into(), ..entry(13) };
     write_former(&group.dir(1), 2, 6, 10, &[&log[2..], &[upgraded]].concat());
-    // This one is behind both snapshots, and has an entry that was never committed.
+    // Node 3 is behind both snapshots, and has an entry that was never committed.
     write_former(&group.dir(2), 3, 0, 2, &[&log[..3], &[former_entry(4, 2, 99)]].concat());
+
     group.restart(1).await;
     group.restart(2).await;
     assert_eq!(group.commit(counter(14)).await, Outcome::Committed);
@@ -93,11 +98,13 @@ async fn entries_of_a_leader_of_ffd6ef9_are_refused_before_they_are_stored() {
     message.entries.push(former_entry(1, 5, 1));
     let message = message.write_to_bytes().expect("encodes");
     let frame = RaftFrame { from: 2, to: 1, message, cluster_id: "test".into() };
+
     let mut request = Request::new(tokio_stream::once(frame));
     request
         .metadata_mut()
         .insert(api::protocol::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
     request.metadata_mut().insert("cohort-raft-folder", 5.into());
+
     let address = format!("http://{}", group.members[0].address);
     let mut client = RaftClient::connect(address).await.expect("connects");
     let refused = guard("a refusal", client.step(request)).await.expect_err("accepted");
@@ -117,6 +124,7 @@ async fn a_folder_with_an_unreadable_record_is_refused_untouched() {
     let old = Group::start_some(3, &[], 100_000).await;
     let data = former(("", Vec::<u8>::new(), writes)).into();
     write_former(&old.dir(0), 1, 0, 1, &[Entry { data, ..former_entry(1, 1, 1) }]);
+
     for options in [lone_options(&group.dir(0)), old.options(0)] {
         let file = options.dir.join("raft.redb");
         let before = std::fs::read(&file).expect("there");

@@ -1,4 +1,4 @@
-//! Lists and watches while records are archived and leaders are lost.
+//! Tests listing and watching records while they are archived and while leaders change.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use tokio_stream::StreamExt as _;
 
 use crate::support::{Group, guard, spec};
 
-/// What a watcher knows: the state of each job by its id, or that it was deleted.
+/// Each job's phase as seen by a watcher, or `None` if the job was deleted.
 type Known = BTreeMap<String, Option<Phase>>;
 
 async fn read_until(
@@ -37,11 +37,13 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
     for name in ["a", "b", "c", "d"] {
         client.submit(&spec(name, 1)).await.expect("accepted");
     }
+
     let mut query = Query { kinds: vec![KIND_JOB.into()], limit: Some(2), ..Query::default() };
     let first = client.query::<JobRecord>(&query).await.expect("a page");
     let watch = Watch { kinds: query.kinds.clone(), id: None, after: first.version };
     let (mut stream, mut known) =
         (client.changes(watch.clone()).await.expect("watches"), Known::new());
+
     for name in ["a", "b", "c"] {
         client.stop::<IgnoredAny>(KIND_JOB, name).await.expect("stops");
         // A list sees what was just committed.
@@ -60,6 +62,7 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
         );
     }
     read_until(&mut stream, &mut known, "c", Some(Phase::Stopped)).await;
+
     let leader = group.leader().await;
     let archived = async {
         while group.coordinators[&leader].records().live(KIND_JOB, "").count() > 1 {
@@ -67,6 +70,7 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
         }
     };
     guard("the ended jobs leave Raft", archived).await;
+
     client.delete(KIND_JOB, "b").await.expect("deletes");
     group.stop(group.leader().await).await;
     client.submit(&spec("e", 1)).await.expect("accepted");
@@ -77,7 +81,7 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
         ("c", Some(Phase::Stopped)),
         ("e", Some(Phase::Queued)),
     ];
-    // The second watch has not been connected to the former leader.
+    // The second watch was never connected to the previous leader.
     for (mut stream, mut known) in
         [(stream, known), (client.changes(watch.clone()).await.expect("watches"), Known::new())]
     {
@@ -87,7 +91,8 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
         known.remove("d");
         assert_eq!(known, expected.map(|(id, state)| (id.to_owned(), state)).into());
     }
-    // The last record of the first page is gone.
+
+    // The cursor still works, although the first page's last record was deleted.
     query.cursor = first.cursor;
     let rest = client.query_all::<JobRecord>(query).await.expect("pages");
     assert_eq!(Vec::from_iter(rest.iter().map(|job| job.record.id.as_str())), ["c", "d", "e"]);
@@ -100,6 +105,7 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
     assert!(
         guard("b", client.wait_until(KIND_JOB, "b", has_ended)).await.expect("watches").is_none()
     );
+
     let (ended, stopped) = tokio::join!(
         guard("d", client.wait_until(KIND_JOB, "d", has_ended)),
         client.stop::<IgnoredAny>(KIND_JOB, "d")
@@ -118,9 +124,11 @@ async fn a_watch_that_would_have_a_gap_is_refused() {
     for number in 0..8 {
         client.submit(&spec(&format!("job{number}"), 1)).await.expect("accepted");
     }
-    // It starts from its snapshot.
+
+    // After a restart from a snapshot, the earlier changes are no longer known.
     group.stop(1).await;
     group.restart(1).await;
+
     for (after, message) in
         [(1, "version 1 is too old"), (u64::MAX, "the cluster has only reached")]
     {

@@ -1,4 +1,4 @@
-//! What SageMaker's API and the handlers of tasks need to know.
+//! Builds the configuration that the SageMaker API and the task handlers share.
 
 use sagemaker::ApiOptions;
 use store::{Buckets, SigningKeys};
@@ -6,7 +6,8 @@ use worker::offload::Host;
 
 use crate::commands::import::published::for_sagemaker;
 
-/// The options of a process on this host, without the instance types and the catalogue of cluster.toml.
+/// Returns the options for a process on this host. The instance types and the catalogue from
+/// cluster.toml are left empty.
 pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOptions {
     ApiOptions {
         coordinators,

@@ -1,5 +1,5 @@
-//! The command line: one struct per command. Settings are in files; flags select the files and
-//! change single values.
+//! Command-line arguments, with one struct per command. Settings live in files; flags select those
+//! files and override single values.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -51,38 +51,39 @@ pub struct Global {
     /// The cluster.toml of the cluster to use, or of the coordinator or worker to run.
     #[arg(long, global = true, env = "COHORT_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The project for new work, and the only one that lists show [default: your only one, or `default`].
+    /// Project that new work belongs to and that lists are limited to [default: your only one, or
+    /// `default`].
     #[arg(long, global = true, env = "COHORT_PROJECT", value_name = "NAME")]
     pub project: Option<Name>,
     /// Log more: -v info, -vv debug, -vvv trace. The variable COHORT_LOG sets a filter instead.
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
-    /// Whether the work runs with --local, or is only checked.
+    /// True if the workload runs with --local, or is only being validated.
     #[arg(skip)]
     pub is_local: bool,
-    /// Whether the command starts a cluster of its own.
+    /// Whether the command starts its own cluster.
     #[command(flatten)]
     pub own_cluster: own_cluster::OwnCluster,
 }
 
 impl Global {
-    /// The same for work that must not import a model into the cluster.
+    /// Returns a copy with `is_local` set, for work that must not import a model into the cluster.
     pub fn local(&self) -> Self {
         Self { is_local: true, ..self.clone() }
     }
 }
 
-/// `cluster start-on-host`.
+/// Arguments of `cluster start-on-host`.
 #[derive(Debug, Args)]
 pub struct StartOnHost {
     /// File that describes the hosts.
     pub hosts: PathBuf,
-    /// What `ssh` would get.
+    /// The arguments that `ssh` would receive.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub words: Vec<String>,
 }
 
-/// `cluster up`.
+/// Arguments of `cluster up`.
 #[derive(Debug, Args)]
 pub struct Up {
     /// Number of workers, 1 to 64.
@@ -91,8 +92,9 @@ pub struct Up {
     /// Number of coordinators: 1, 3 or 5.
     #[arg(long, default_value_t = 1)]
     pub coordinators: u32,
-    /// Slots per worker. Each rank uses one. 0 divides the processor cores among the workers, and adds endpoint slots,
-    /// so that small endpoints and notebooks keep no job from starting. With any other number, these use the same slots as jobs.
+    /// Slots per worker. Each rank uses one. 0 splits the CPU cores among the workers and adds
+    /// endpoint slots, so that small endpoints and notebooks never block a job. With any other
+    /// number, they share the slots with jobs.
     #[arg(long, default_value_t = 0)]
     pub slots: u32,
     /// Port of the first coordinator. The others use the next ports. Their HTTP ports are 10 higher, unless
@@ -101,7 +103,7 @@ pub struct Up {
     pub port: u16,
 }
 
-/// A job file, and changes to it.
+/// A job file and its `--set` overrides.
 #[derive(Clone, Debug, Args)]
 pub struct JobFile {
     /// The job file.
@@ -112,13 +114,13 @@ pub struct JobFile {
     pub overrides: Vec<String>,
 }
 
-/// `cluster submit`.
+/// Arguments of `cluster submit`.
 #[derive(Debug, Args)]
 pub struct Submit {
-    /// What to run.
+    /// The job to run.
     #[command(flatten)]
     pub job: JobFile,
-    /// The experiment to which the run belongs. It is created with its first run.
+    /// The experiment that the run belongs to. A new experiment is created automatically.
     #[arg(long, value_name = "NAME")]
     pub experiment: Option<String>,
     /// Run the job on this machine without a cluster, and wait until it ends. Its files are in
@@ -128,19 +130,20 @@ pub struct Submit {
     /// Show the progress until the job ends. --local always does this.
     #[arg(long, short)]
     pub follow: bool,
-    /// Continue the job if this cluster or the store has it unfinished, do nothing if it has succeeded, and otherwise start it.
+    /// Resume the job if it is unfinished in this cluster or the store, do nothing if it has
+    /// succeeded, and otherwise start it.
     #[arg(long)]
     pub resume: bool,
 }
 
-/// `cluster run`. Searches and schedules have only the options in `run`.
+/// Arguments of `cluster run`. Searches and schedules accept only the options in the `run` field.
 #[derive(Debug, Args)]
 pub struct RunOnce {
-    /// Continue the command if this cluster or the store has it unfinished, do nothing if it has succeeded, and otherwise
-    /// start it. Needs --name.
+    /// Resume the command if it is unfinished in this cluster or the store, do nothing if it has
+    /// succeeded, and otherwise start it. Needs --name.
     #[arg(long)]
     pub resume: bool,
-    /// What to run.
+    /// The program to run, and its options.
     #[command(flatten)]
     pub run: Run,
 }
@@ -152,7 +155,7 @@ pub struct Named {
     pub name: String,
 }
 
-/// `cluster flight`.
+/// Arguments of `cluster flight`.
 #[derive(Debug, Args)]
 pub struct Flight {
     /// The job's name or id.
@@ -168,7 +171,7 @@ pub struct Flight {
     pub stacks: bool,
 }
 
-/// `cluster resume`.
+/// Arguments of `cluster resume`.
 #[derive(Debug, Args)]
 pub struct Resume {
     /// The job's name or id.
@@ -177,10 +180,11 @@ pub struct Resume {
     /// repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub overrides: Vec<String>,
-    /// For a command of another cluster: give a secret again, as for `cluster run`. May be repeated.
+    /// For a command from another cluster: supply a secret again, as with `cluster run`. May be
+    /// repeated.
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
-    /// For a command of another cluster: continue with this number of processes.
+    /// For a command from another cluster: resume with this number of processes.
     #[arg(long, value_name = "N")]
     pub ranks: Option<std::num::NonZeroU32>,
     /// Run the job on this machine without a cluster. Needs --dir with the folder of its first run, or --config with its store.
@@ -189,12 +193,13 @@ pub struct Resume {
     /// Show the progress until the job ends. --local always does this.
     #[arg(long, short)]
     pub follow: bool,
-    /// For a command: print its output and return its exit code, as `cluster run` does. It may also be running.
+    /// For a command: print its output and return its exit code, as `cluster run` does. Also works
+    /// if it is already running.
     #[arg(long, conflicts_with_all = ["local", "follow", "overrides"])]
     pub attach: bool,
 }
 
-/// `cluster drain`.
+/// Arguments of `cluster drain`.
 #[derive(Debug, Args)]
 pub struct Drain {
     /// The worker's name.
@@ -205,14 +210,14 @@ pub struct Drain {
     pub deadline: Option<Span>,
 }
 
-/// A worker's name.
+/// Arguments of the commands that take only a worker's name.
 #[derive(Debug, Args)]
 pub struct WorkerName {
     /// The worker's name.
     pub worker: String,
 }
 
-/// `cluster checkpoint …`.
+/// Subcommands of `cluster checkpoint`.
 #[derive(Debug, Subcommand)]
 pub enum CheckpointCommand {
     /// Read checkpoints completely and compare their checksums.
@@ -255,7 +260,7 @@ pub enum CheckpointCommand {
     },
 }
 
-/// `cluster serve`.
+/// Arguments of `cluster serve`.
 #[derive(Debug, Args)]
 pub struct Serve {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
@@ -266,15 +271,17 @@ pub struct Serve {
     /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows.
     #[arg(long)]
     pub gpu: bool,
-    /// With roles on: run the Python code of another user's model on this machine, with your rights.
+    /// With roles enabled: run the Python code of another user's model on this machine, with your
+    /// permissions.
     #[arg(long)]
     pub trust_code: bool,
-    /// Standard input is a socket to a process that computes the network, as for an optimised model.
+    /// Standard input is a socket to a process that runs the neural network, as for an optimised
+    /// model.
     #[arg(long, hide = true)]
     pub network_on_stdin: bool,
 }
 
-/// `cluster predict`.
+/// Arguments of `cluster predict`.
 #[derive(Debug, Args)]
 pub struct Predict {
     /// An endpoint or its URL. Or a model to run on this machine, as for `cluster serve`.
@@ -288,7 +295,7 @@ pub struct Predict {
     /// Message for a chat model to answer.
     #[arg(long, value_name = "TEXT")]
     pub chat: Option<String>,
-    /// Largest number of tokens to generate [default: 64; with --chat, no limit].
+    /// Maximum number of tokens to generate [default: 64; with --chat, no limit].
     #[arg(long)]
     pub max_tokens: Option<u32>,
     /// Sampling temperature. 0 always picks the most likely token.
@@ -297,29 +304,30 @@ pub struct Predict {
     /// Sample only from this many of the most likely tokens [default: the model's own number, or all].
     #[arg(long)]
     pub top_k: Option<u32>,
-    /// Random seed. The same seed gives the same text [default: another one each time].
+    /// Random seed. The same seed gives the same text [default: random].
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Print the text of a language model while it is written.
+    /// Print a language model's output as it is generated.
     #[arg(long, conflicts_with = "input")]
     pub stream: bool,
-    /// The model that answers, for an endpoint of `cluster deploy --many`: its path in the folder.
+    /// For an endpoint of `cluster deploy --many`: the model to call, as its path in the folder.
     #[arg(long, value_name = "PATH")]
     pub target_model: Option<String>,
-    /// The container that answers, for a model of `cluster combine --direct`.
+    /// For a model of `cluster combine --direct`: the container to call.
     #[arg(long, value_name = "NAME")]
     pub container: Option<String>,
     /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows. Not for an endpoint.
     #[arg(long)]
     pub gpu: bool,
-    /// With roles on: run the Python code of another user's model on this machine, with your rights.
+    /// With roles enabled: run the Python code of another user's model on this machine, with your
+    /// permissions.
     #[arg(long)]
     pub trust_code: bool,
     #[command(flatten)]
     pub queued: Queued,
 }
 
-/// `cluster download`.
+/// Arguments of `cluster download`.
 #[derive(Debug, Args)]
 pub struct Download {
     /// A command, or another run.
@@ -329,16 +337,16 @@ pub struct Download {
     pub output: Option<PathBuf>,
 }
 
-/// `cluster export`.
+/// Arguments of `cluster export`.
 #[derive(Debug, Args)]
 pub struct Export {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
-    /// What to write.
+    /// The output format.
     #[arg(long, value_enum)]
     pub format: ExportFormat,
-    /// The adapter of a language model that is written, or merged into the weights; `base`: none [default: the
-    /// model's default adapter].
+    /// The language model adapter to export or merge into the weights, or `base` for none [default:
+    /// the model's default adapter].
     #[arg(long, value_name = "NAME")]
     pub adapter: Option<String>,
     /// File or folder to write; it must not exist yet [default: MODEL.onnx or MODEL-FORMAT in the
@@ -347,29 +355,29 @@ pub struct Export {
     pub output: Option<PathBuf>,
 }
 
-/// `cluster import`.
+/// Arguments of `cluster import`.
 #[derive(Debug, Args)]
 pub struct Import {
-    /// A model on the Hugging Face hub as `hf://ORG/NAME[@REVISION][/FILE.gguf]`, a folder as the hub stores models
-    /// (config.json, tokenizer.json, *.safetensors), or a .gguf file.
+    /// A model on the Hugging Face hub as `hf://ORG/NAME[@REVISION][/FILE.gguf]`, a folder in the
+    /// hub's layout (config.json, tokenizer.json, *.safetensors), or a .gguf file.
     pub path: PathBuf,
-    /// The model's name [default: that of the repository, file or folder].
+    /// The model's name [default: the name of the repository, file or folder].
     #[arg(long)]
     pub name: Option<Name>,
-    /// Convert the weights to this type [default: they keep theirs].
+    /// Convert the weights to this type [default: no conversion].
     #[arg(long, value_enum, value_name = "TYPE")]
     pub weights: Option<Weights>,
-    /// Import the model although its generation_config.json asks for something that is not supported.
+    /// Import the model even if its generation_config.json has unsupported settings.
     #[arg(long)]
     pub ignore_generation_config: bool,
 }
 
-/// To what `cluster import` converts weights.
+/// The types that `cluster import` can convert weights to.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Weights {
-    /// Floats of 32 bits.
+    /// 32-bit floats.
     F32,
-    /// Floats of 16 bits.
+    /// 16-bit floats.
     Bf16,
     /// 8.5 bits: Q8_0 of llama.cpp.
     Int8,
@@ -377,7 +385,7 @@ pub enum Weights {
     Int4,
 }
 
-/// What `cluster export` writes.
+/// The output formats of `cluster export`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ExportFormat {
     /// A folder with the weights under PyTorch's names. `transformers` loads a language model from
@@ -385,16 +393,16 @@ pub enum ExportFormat {
     Safetensors,
     /// One file for ONNX Runtime.
     Onnx,
-    /// The folder of `safetensors`, with a model.py for models that `transformers` does not know.
+    /// Like `safetensors`, plus a model.py for models that `transformers` does not support.
     Pytorch,
-    /// A folder with only an adapter of a language model, which PEFT loads.
+    /// A folder with only a language model's adapter, for PEFT to load.
     Peft,
     /// The files that a command of `cluster run` left in CLUSTER_MODEL_DIR, or those of a built-in
     /// algorithm such as `kmeans`. For `blazingtext` they are fastText's.
     Files,
 }
 
-/// `cluster data …`.
+/// Subcommands of `cluster data`.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
     /// Read data as a job would, and report what is used and what is left out.
@@ -403,7 +411,7 @@ pub enum DataCommand {
     Pack(Pack),
 }
 
-/// `cluster data check`.
+/// Arguments of `cluster data check`.
 #[derive(Debug, Args)]
 pub struct Check {
     /// A job file, or the data itself: files, folders or s3:// URIs. The first is checked as
@@ -415,12 +423,12 @@ pub struct Check {
     /// Accept the data even if more than 1 % of the samples, or a whole class, cannot be used.
     #[arg(long)]
     pub allow_skipped: bool,
-    /// Read the data as rows of features, also if they could be images or text.
+    /// Read the data as rows of features, even if it could be images or text.
     #[arg(long)]
     pub rows: bool,
 }
 
-/// `cluster data pack`.
+/// Arguments of `cluster data pack`.
 #[derive(Debug, Args)]
 pub struct Pack {
     /// Files and folders with text.
@@ -446,7 +454,7 @@ pub struct Pack {
     pub lock: Option<PathBuf>,
 }
 
-/// `cluster algorithms`.
+/// Arguments of `cluster algorithms`.
 #[derive(Debug, Args)]
 pub struct Algorithms {
     /// The algorithm to describe [default: list all].
@@ -456,7 +464,7 @@ pub struct Algorithms {
     pub markdown: bool,
 }
 
-/// `cluster catalogue`.
+/// Arguments of `cluster catalogue`.
 #[derive(Debug, Args)]
 pub struct Catalogue {
     /// The entry to describe [default: list all].
@@ -477,13 +485,13 @@ pub struct Catalogue {
 #[command(next_help_heading = "Asynchronous requests")]
 #[command(group = clap::ArgGroup::new("queue").multiple(true))]
 pub struct Queued {
-    /// Put the request into the endpoint's queue, and print its id. The input can have 1 GiB.
+    /// Put the request into the endpoint's queue, and print its id. The input can be up to 1 GiB.
     #[arg(long = "async", conflicts_with_all = ["gpu", "stream"], group = "queue")]
     pub is_async: bool,
     /// Print the output of the request with this id.
     #[arg(long, value_name = "ID", conflicts_with_all = ["input", "text", "chat", "gpu", "backlog", "ttl", "timeout"], group = "queue")]
     pub result: Option<Id>,
-    /// List the requests that have not ended.
+    /// List the unfinished requests.
     #[arg(long, conflicts_with_all = ["input", "text", "chat", "gpu", "wait", "output", "ttl", "timeout"], group = "queue")]
     pub backlog: bool,
     /// Wait until the request has ended, and print its output.
@@ -495,7 +503,7 @@ pub struct Queued {
     /// The request fails if no replica has taken it within this time [default and limit: 6h].
     #[arg(long, value_name = "TIME", requires = "is_async")]
     pub ttl: Option<Span>,
-    /// It fails if the model takes longer [default: 15m; limit: 1h].
+    /// The request fails if the model takes longer than this [default: 15m; limit: 1h].
     #[arg(long, value_name = "TIME", requires = "is_async")]
     pub timeout: Option<Span>,
 }

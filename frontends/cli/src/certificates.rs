@@ -46,19 +46,23 @@ impl Authority {
             let issuer = Issuer::new(authority_params(), key_pair);
             return Ok(Self { folder: folder.to_owned(), issuer });
         }
+
         make_private_folder(folder)?;
         Self::create(folder, "")
     }
 
-    /// Creates another authority in a folder that has one. The former ones stay in `ca.pem`, behind it.
+    /// Creates a new authority in a folder that already has one. The previous authorities stay in
+    /// `ca.pem`, after the new one.
     pub fn replace(folder: &Path) -> Result<Self> {
         Self::create(folder, &read_authorities(folder)?)
     }
 
-    /// Removes all but the newest authority from `ca.pem`, unless a certificate in the folder still needs another one.
+    /// Removes all but the newest authority from `ca.pem`. Fails if a certificate in the folder
+    /// still depends on an older one.
     pub fn drop_former(folder: &Path) -> Result<()> {
         let all = read_authorities(folder)?;
         let newest = all.split_inclusive(PEM_END).next().unwrap_or_default().to_owned() + "\n";
+
         let mut late = Vec::new();
         for entry in folder.read_dir().or_usage(folder.display())?.flatten() {
             let (path, name) = (entry.path(), entry.file_name());
@@ -67,9 +71,11 @@ impl Authority {
             let Some((host, (certificate, key))) = host.filter(|it| *it != "ca").zip(files) else {
                 continue;
             };
+
             let found = Certificates::from_pem(newest.as_bytes(), &certificate, &key);
             late.extend(found.and_then(|it| it.check()).is_err().then(|| host.to_owned()));
         }
+
         if !late.is_empty() {
             late.sort();
             let hosts = late.join(",");
@@ -78,6 +84,7 @@ impl Authority {
                 "renew them with --renew --hosts {hosts} (--workers NAME for worker-NAME), or delete their files"
             )));
         }
+
         write_private(&folder.join("ca.pem"), newest.as_bytes())
     }
 
@@ -85,7 +92,8 @@ impl Authority {
         let params = authority_params();
         let key_pair = KeyPair::generate().or_internal(NO_KEY)?;
         let certificate = params.self_signed(&key_pair).or_internal(NO_CERTIFICATE)?;
-        // In this order, `ca.pem` always has the certificate of the key.
+
+        // Write the certificate first, so that `ca.pem` always has the certificate for `ca.key`.
         write_private(&folder.join("ca.pem"), (certificate.pem() + former).as_bytes())?;
         write_private(&folder.join("ca.key"), key_pair.serialize_pem().as_bytes())?;
         Ok(Self { folder: folder.to_owned(), issuer: Issuer::new(params, key_pair) })
@@ -108,9 +116,10 @@ impl Authority {
             certificate: self.folder.join(format!("{host}.pem")),
             key: self.folder.join(format!("{host}.key")),
         };
+
         let mut is_complete = keeps && section.certificate.exists() && section.key.exists();
         for name in names {
-            // A wildcard is checked by one of the names that it stands for.
+            // Check a wildcard by way of one name that it matches.
             let parsed = ServerName::try_from(
                 name.strip_prefix("*.").map_or(name.clone(), |it| format!("any.{it}")),
             );
@@ -120,42 +129,47 @@ impl Authority {
         if is_complete {
             return Ok(section);
         }
+
         let usual = [CERTIFICATE_NAME, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
         let mut params =
             CertificateParams::new([&usual[..], names].concat()).or_internal(NO_CERTIFICATE)?;
         params.distinguished_name.push(DnType::CommonName, host);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        // Python 3.13 requires it.
+        // Python 3.13 requires this extension.
         params.use_authority_key_identifier_extension = true;
-        // With the same key, a host needs only the new certificate.
+
+        // Reuse the key, so that the host needs only the new certificate.
         let key = fs::read_to_string(&section.key).ok().filter(|_| keeps);
         let key = key.map_or_else(KeyPair::generate, |text| KeyPair::from_pem(&text));
         let key = key.or_usage(format!("cannot use `{}`", section.key.display()))?;
+
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
         write_private(&section.key, key.serialize_pem().as_bytes())?;
         write_private(&section.certificate, certificate.pem().as_bytes())?;
         Ok(section)
     }
 
-    /// Returns a new certificate of a worker, its key and its hash. It has no other name, so it cannot pass for that of a
-    /// coordinator.
+    /// Returns a new worker certificate, its key and its fingerprint. The certificate is valid only
+    /// for `WORKER_NAME`, so it cannot be used to impersonate a coordinator.
     pub fn issue_worker(&self) -> Result<(String, String, String)> {
         let mut params = worker_params("worker")?;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         params.use_authority_key_identifier_extension = true;
+
         let key = KeyPair::generate().or_internal(NO_KEY)?;
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
         Ok((certificate.pem(), key.serialize_pem(), store::fingerprint(certificate.der())))
     }
 
-    /// Returns a certificate and its key for a client. It is valid only for some time.
+    /// Returns a client certificate that expires after `validity`, and its key.
     pub fn issue_for(&self, valid: Duration) -> Result<(String, String)> {
         let mut params = worker_params("invitation")?;
         let now = OffsetDateTime::now_utc();
-        // Clocks differ.
+        // Backdate the certificate, because the hosts' clocks may differ.
         params.not_before = now - SKEW;
         params.not_after = now + valid;
+
         let key = KeyPair::generate().or_internal(NO_KEY)?;
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
         Ok((certificate.pem(), key.serialize_pem()))
@@ -170,7 +184,7 @@ fn worker_params(title: &str) -> Result<CertificateParams> {
     Ok(params)
 }
 
-/// The text of `ca.pem`, if the folder has the authority's key.
+/// Returns the content of `ca.pem`. Fails unless the folder also has the authority's key.
 pub fn read_authorities(folder: &Path) -> Result<String> {
     let text =
         fs::metadata(folder.join("ca.key")).and_then(|_| fs::read_to_string(folder.join("ca.pem")));
@@ -186,7 +200,7 @@ fn is_valid_for(certificate: &Path, name: &ServerName<'_>) -> bool {
     ParsedCertificate::try_from(&der).is_ok_and(|found| verify_server_name(&found, name).is_ok())
 }
 
-/// The contents of the authority's certificate, without its key. They never change, so the key is
+/// Returns the parameters of the authority's certificate. They never change, so the key alone is
 /// enough to issue more certificates.
 fn authority_params() -> CertificateParams {
     let mut params = CertificateParams::default();
@@ -201,6 +215,7 @@ pub fn ensure_token(path: &Path) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
+
     if let Some(folder) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
         make_private_folder(folder)?;
     }
@@ -229,6 +244,7 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
+
     write().or_usage(format!("cannot write `{}`", path.display()))
 }
 
@@ -247,10 +263,12 @@ mod tests {
         let (key, name) = (fs::read(&first.key).expect("written"), "10.0.0.1");
         let is_valid = || is_valid_for(&first.certificate, &name.try_into().expect("a name"));
         assert!(!is_valid());
+
         Authority::open(&tls).expect("opened").issue("a", &[name.into()]).expect("issued");
         assert!(is_valid());
         assert_eq!(fs::read(&first.key).expect("kept"), key);
         assert_eq!(fs::read(tls.join("ca.pem")).expect("kept"), ca);
+
         let mode = fs::metadata(&first.key).expect("written").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
 

@@ -19,47 +19,48 @@ pub use self::folder::cluster_dir;
 use crate::args::Global;
 use crate::error::{CliError, Result};
 
-/// File in a cluster's folder that tells clients how to connect. It has the paths of secrets, but
-/// no secrets.
+/// The file in a cluster's folder that describes how clients connect. It holds paths to secrets,
+/// but no secrets.
 pub const CLIENT_FILE: &str = "client.json";
-/// The same for `cluster login`. It comes first.
+/// The equivalent of [`CLIENT_FILE`] that `cluster login` writes. Takes precedence if both exist.
 pub const LOGIN_FILE: &str = "login.json";
-/// The variable with a key that is used in place of the token or the login.
+/// The environment variable whose API key overrides the token or the login.
 pub const KEY_VARIABLE: &str = "COHORT_KEY";
 /// The name of the cluster's folder if --dir is not given. [`cluster_dir`] finds the one in use.
 pub const DIR_DEFAULT: &str = ".cohort";
 
-/// How to reach a cluster.
+/// The addresses, credentials and project with which the CLI reaches a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Access {
     /// Coordinators to try.
     pub coordinators: Vec<Address>,
-    /// Certificates of this client.
+    /// This client's certificates.
     pub tls: TlsSection,
-    /// File with the cluster token, a key, or the credentials of a job.
+    /// The file with the cluster token, an API key, or a job's credentials.
     pub token_file: PathBuf,
     /// The object store's URI.
     pub store_uri: String,
-    /// The cluster.toml that the cluster was started with. It has the settings of an S3 store.
+    /// The cluster.toml that the cluster was started with, which holds any S3 store settings.
     #[serde(default)]
     pub config: Option<PathBuf>,
-    /// Process that wrote this file.
+    /// The process that runs the cluster on this machine, or 0 for any other cluster.
     pub pid: u32,
-    /// The chosen project; empty: none.
+    /// The selected project, or an empty string if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
-    /// For a job: the URL of its worker's tunnel. For a login: that of an HTTP port at that time, which may be gone.
+    /// For a job, the URL of its worker's tunnel. For a login, an HTTP URL from the time of the
+    /// login, which may be stale.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub http: String,
     /// The key in [`KEY_VARIABLE`].
     #[serde(skip)]
     pub key: Option<Secret>,
-    /// Where it remembers new coordinators.
+    /// Persists the addresses of newly discovered coordinators.
     #[serde(skip)]
     pub book: AddressBook,
 }
 
-/// Where a login is kept if --dir is not given.
+/// Returns the folder in which a login is kept if --dir is not given.
 pub fn login_folder() -> Option<PathBuf> {
     let folder = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
     Some(
@@ -67,7 +68,8 @@ pub fn login_folder() -> Option<PathBuf> {
     )
 }
 
-/// Reads a key as people paste and save it. `origin`: where it was found.
+/// Parses an API key, ignoring surrounding whitespace, quotes and a byte order mark. `origin` names
+/// its source in error messages.
 pub fn key(text: &str, origin: &str) -> Result<Credential> {
     let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
     Credential::parse(text.trim_matches(is_noise)).ok_or_else(|| {
@@ -76,9 +78,10 @@ pub fn key(text: &str, origin: &str) -> Result<Credential> {
     })
 }
 
-/// The address of the store as the hosts know it, and the project of new records. A file can be checked without a cluster.
+/// Returns the store URI as the cluster's hosts see it, and the project for new records. Never
+/// fails, so that files can be checked without a cluster.
 pub async fn store_and_project(global: &Global) -> (String, String) {
-    let access = Access::find(global).map(|found| found.0).unwrap_or_default();
+    let access = Access::find(global).map(|(access, _)| access).unwrap_or_default();
     if let Ok(Some(_)) = access.credential()
         && let Ok(client) = access.connect().await
         && let Ok(rights) = client.whoami().await
@@ -88,13 +91,14 @@ pub async fn store_and_project(global: &Global) -> (String, String) {
     (access.store_uri, access.project)
 }
 
-/// How the addresses of files begin for which the user names no place.
+/// Returns the URI prefix for files whose location the user has not specified.
 pub async fn files(global: &Global) -> String {
     let (store_uri, project) = store_and_project(global).await;
     store::buckets::default_uri(&store_uri, &api::records::place(&project, ""))
 }
 
-/// Reads the cluster.toml that this process works with. If that says so, the process is offline from now on.
+/// Reads this process's cluster.toml. If the file sets `offline`, the process stays offline from
+/// now on.
 pub fn read_config(path: &Path) -> Result<ClusterConfig> {
     let config = ClusterConfig::load(path)?;
     if config.cluster.offline {
@@ -103,7 +107,7 @@ pub fn read_config(path: &Path) -> Result<ClusterConfig> {
     Ok(config)
 }
 
-/// The configuration that `--config` names, or the defaults.
+/// Returns the configuration that `--config` names, or the defaults.
 pub fn load_config(global: &Global) -> Result<ClusterConfig> {
     crate::retired::warn_about_settings(global.config.as_deref(), &[]);
     match &global.config {
@@ -114,7 +118,8 @@ pub fn load_config(global: &Global) -> Result<ClusterConfig> {
 
 /// Connects to the cluster that the command line names.
 pub async fn connect(global: &Global) -> Result<ClusterClient> {
-    Access::find(global)?.0.connect().await
+    let (access, _) = Access::find(global)?;
+    access.connect().await
 }
 
 impl Access {
@@ -123,7 +128,7 @@ impl Access {
         let dir = cluster_dir(global);
         if let Some(path) = &global.config {
             let config = read_config(path)?;
-            // `cluster up` has added its own certificates to this file.
+            // If `cluster up` is running with this file, use the certificates that it generated.
             let real = |file: &Path| file.canonicalize().ok();
             if !config.tls.is_enabled()
                 && let Ok(access) = Self::read(&dir)
@@ -134,6 +139,7 @@ impl Access {
                 let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
                 return Ok((access.chosen(global)?, store));
             }
+
             let access = Self {
                 coordinators: config.coordinator.addresses(),
                 tls: config.tls.clone(),
@@ -148,18 +154,21 @@ impl Access {
             let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
             return Ok((access, store));
         }
+
         let is_unknown = global.dir.is_none() && !dir.join(CLIENT_FILE).exists();
         let logins = [Some(dir.clone()), login_folder().filter(|_| is_unknown)];
         let access = match logins.into_iter().flatten().find(|it| it.join(LOGIN_FILE).exists()) {
             Some(folder) => Self::read_file(&folder, LOGIN_FILE)?,
             None => Self::read(&dir)?,
         };
+
         let access = access.chosen(global)?;
         let store = access.store()?;
         Ok((access, store))
     }
 
-    /// How this client reaches the store: through a coordinator after a login, and otherwise directly.
+    /// Returns this client's store settings. After a login, the store is reached through a
+    /// coordinator, and otherwise directly.
     pub fn store(&self) -> Result<StoreSection> {
         if self.store_uri.is_empty()
             && let Some(credential) = self.credential()?
@@ -174,25 +183,26 @@ impl Access {
         self.store_section()
     }
 
-    /// The settings of the store, as the hosts have them.
+    /// Returns the store settings that the cluster's hosts use.
     fn store_section(&self) -> Result<StoreSection> {
         let config = self.config.as_deref().map(read_config).transpose()?.unwrap_or_default();
         Ok(StoreSection { uri: self.store_uri.clone(), ..config.store })
     }
 
-    /// The same with a connection.
+    /// Finds the cluster, like [`Self::find`], and connects to it.
     pub async fn connected(global: &Global) -> Result<(Self, StoreSection, ClusterClient)> {
         let (access, store) = Self::find(global)?;
         let client = access.connect().await?;
         Ok((access, store, client))
     }
 
-    /// Reads how to reach the cluster in a folder.
+    /// Reads the [`CLIENT_FILE`] in a cluster's folder.
     pub fn read(dir: &Path) -> Result<Self> {
         Ok(Self::read_file(dir, CLIENT_FILE)?.moved_to(dir))
     }
 
-    /// The file names the folder in which `cluster up` last ran. If that was moved or copied, its token and store are in `dir`.
+    /// Points the token and store paths into `dir` if the cluster's folder has been moved or copied
+    /// since `cluster up` last ran.
     fn moved_to(mut self, dir: &Path) -> Self {
         let former = self.token_file.parent().map(Path::to_owned).unwrap_or_default();
         let Ok(dir) = std::path::absolute(dir) else { return self };
@@ -207,7 +217,7 @@ impl Access {
         self
     }
 
-    /// The same with the project and the key that the command line names.
+    /// Applies the key in [`KEY_VARIABLE`] and the `--project` option.
     pub fn chosen(mut self, global: &Global) -> Result<Self> {
         if let Some(text) = std::env::var_os(KEY_VARIABLE).filter(|text| !text.is_empty()) {
             let key = key(&text.to_string_lossy(), KEY_VARIABLE)?;
@@ -232,6 +242,7 @@ impl Access {
             };
             CliError::new(ExitClass::Unavailable, text).with_hint(hint)
         })?;
+
         let access = serde_json::from_slice(&text).map(|access: Self| access.remembering(dir));
         access.map_err(|error| {
             CliError::usage(format!("`{}` is damaged: {error}", path.display())).with_hint(
@@ -243,7 +254,8 @@ impl Access {
         })
     }
 
-    /// The same with the coordinators that this host has learned of. Those of `cluster up` never change.
+    /// Adds the coordinators that this host has discovered. A `cluster up` cluster needs none,
+    /// because its coordinators never change.
     fn remembering(mut self, dir: &Path) -> Self {
         if !self.is_here() {
             self.book = AddressBook::new(dir, &self.coordinators);
@@ -252,27 +264,29 @@ impl Access {
         self
     }
 
-    /// Whether `cluster up` runs the cluster, on this machine.
+    /// Returns whether this is a `cluster up` cluster on this machine.
     pub fn is_here(&self) -> bool {
         self.pid != 0
     }
 
-    /// Whether it is a cluster of `cluster up` that does not run now.
+    /// Returns whether this is a `cluster up` cluster that is not running.
     pub fn is_stopped(&self, global: &Global) -> bool {
         self.is_here() && !is_running(&cluster_dir(global))
     }
 
-    /// The cluster's token, or the key that is used in its place.
+    /// Returns the cluster token, or the key that is used in its place.
     pub fn token(&self) -> Result<Secret> {
         Ok(self.key.clone().map_or_else(|| read_token(&self.token_file), Ok)?)
     }
 
-    /// The key or the credentials of a job, with the chosen project. `None`: it has the cluster's token.
+    /// Returns the API key or job credential, scoped to the selected project. Returns `None` when
+    /// using the cluster token.
     pub fn credential(&self) -> Result<Option<Credential>> {
         Ok(Credential::parse(self.token()?.reveal()).map(|key| key.in_project(&self.project)))
     }
 
-    /// The cluster's token, for what no key can do.
+    /// Returns the cluster token, for operations that no key may perform. Fails if this client has
+    /// only a key.
     pub fn cluster_token(&self) -> Result<Secret> {
         match self.credential()? {
             None if store::WorkerKey::parse(self.token()?.reveal()).is_none() => self.token(),
@@ -281,22 +295,26 @@ impl Access {
         }
     }
 
-    /// Encrypts a secret of a command or a webhook. Without the token, or for a project, the cluster does it.
+    /// Encrypts a command's or webhook's secret. The cluster does the encryption if this client
+    /// lacks the token or has selected a project.
     pub async fn seal(&self, name: &str, value: &Secret) -> Result<String> {
         if self.credential()?.is_some() || !self.project.is_empty() {
             return Ok(self.connect().await?.seal(name, value).await?);
         }
+
         let too_long = || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
         store::seal_secret(&self.token()?, name, value).ok_or_else(too_long)
     }
 
-    /// Connects.
+    /// Connects to the cluster, in the selected project.
     pub async fn connect(&self) -> Result<ClusterClient> {
         let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
         let client =
             if self.is_here() { client } else { client.following_members(self.book.clone()) };
         let client = client.printing_notices();
-        // A cluster that the run has started itself sees its files.
+
+        // A run may have a private view of its folder. A cluster that the run started itself shares
+        // that view.
         let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
         let client = match std::env::var_os(api::protocol::environment::APART_VARIABLE) {
             Some(own) if mounts(&self.pid.to_string()) != mounts("self") => {
@@ -304,19 +322,22 @@ impl Access {
             }
             _ => client,
         };
+
         Ok(if self.project.is_empty() { client } else { client.in_project(&self.project) })
     }
 }
 
-/// A new folder for a local run: `.cohort/runs/NAME`, with a number if that already exists.
+/// Returns an unused folder for a local run: `.cohort/runs/NAME`, with a number appended if that
+/// exists.
 pub(crate) fn free_run_folder(name: &str) -> PathBuf {
     run_folders(name).find(|folder| !folder.exists()).unwrap_or_default()
 }
 
-/// The folder of a local run: that of --dir, with `resume` the last one of this name, and otherwise a new one.
+/// Returns a local run's folder: the --dir folder if given, else the latest folder for this name if
+/// resuming, else a new one.
 pub(crate) fn local_run_folder(global: &Global, name: &str, resume: bool) -> PathBuf {
     let existing = run_folders(name).take_while(|folder| resume && folder.exists());
-    // The folder `a-2` may also be that of a run with this name.
+    // The folder `a-2` could belong to a run named `a-2`, rather than to the second run of `a`.
     let is_of_other_name = |folder: &PathBuf| {
         let runs = folder.join("store").join(store::keys::RUNS);
         runs.exists() && !runs.join(name).exists()
@@ -334,7 +355,7 @@ fn run_folders(name: &str) -> impl Iterator<Item = PathBuf> {
 /// The process that runs the cluster holds a lock on this file.
 pub const LOCK_FILE: &str = "cluster.lock";
 
-/// Whether a cluster runs in a folder.
+/// Returns whether a cluster is running in `dir`.
 pub fn is_running(dir: &Path) -> bool {
     let file = File::open(dir.join(LOCK_FILE)).ok();
     file.is_some_and(|file| Flock::lock(file, FlockArg::LockSharedNonblock).is_err())

@@ -30,23 +30,23 @@ use crate::{fronts, waiting};
 
 /// This file exists from when the cluster is asked to stop until it has stopped.
 pub const STOPPING_FILE: &str = "stopping";
-/// Whoever uses the records holds a lock on this file.
+/// A process holds a lock on this file while it uses the cluster's records.
 const RECORDS_LOCK_FILE: &str = "records.lock";
-/// How often to look whether a lock is free.
+/// How often to check whether a lock is free.
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
-/// Attempts to lock the cluster: `is_running` holds the lock for a moment.
+/// Attempts to lock the cluster. One is not enough, because `is_running` holds the lock briefly.
 const LOCK_ATTEMPTS: u32 = 10;
 /// Attempts to lock the records, for about a minute.
 const RECORDS_ATTEMPTS: u32 = 3_000;
 
-/// From the port of a coordinator to its HTTP port, as from 7070 to 7080.
+/// The distance from a coordinator's port to its HTTP port, as from 7070 to 7080.
 const HTTP_OFFSET: u16 = 10;
 
 /// Extra time for a shutdown, after the time that ranks have to stop. In this time, workers kill
 /// the remaining ranks and report the last events and log lines.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
-/// What to run.
+/// The size and settings of an embedded cluster.
 pub struct EmbeddedOptions {
     /// The cluster's folder: raft logs, certificates, token, store.
     pub dir: PathBuf,
@@ -54,24 +54,25 @@ pub struct EmbeddedOptions {
     pub config: ClusterConfig,
     /// The file with the settings, if any.
     pub config_file: Option<PathBuf>,
-    /// Coordinators: 1, 3 or 5.
+    /// The number of coordinators: 1, 3 or 5.
     pub coordinators: u32,
-    /// Workers.
+    /// The number of workers.
     pub workers: u32,
     /// Number of ranks that each worker can run at once.
     pub slots: u32,
-    /// Number of small replicas that each worker runs beside these.
+    /// Number of small replicas that each worker can run in addition to its `slots`.
     pub endpoint_slots: u32,
     /// Port of the first coordinator. 0 chooses free ports.
     pub port: u16,
-    /// Whether the cluster starts only so that somebody can read its records.
+    /// Whether the cluster starts only so that its records can be read.
     pub is_reader: bool,
-    /// Whether the cluster ends with the work of one command.
+    /// Whether the cluster stops when one command's work is done.
     pub is_temporary: bool,
 }
 
 impl EmbeddedOptions {
-    /// One coordinator and one worker on free ports, for a single job or command.
+    /// Returns options for one coordinator and one worker on free ports, for a single job or
+    /// command.
     pub fn local(global: &Global, dir: PathBuf, config: ClusterConfig, slots: u32) -> Self {
         let config_file = global.config.clone();
         Self {
@@ -88,7 +89,7 @@ impl EmbeddedOptions {
         }
     }
 
-    /// The coordinators of a cluster that does not run, to read its records.
+    /// Returns options that start only a stopped cluster's coordinators, to read its records.
     pub fn reader(dir: PathBuf, access: &Access) -> Result<Self> {
         let config_file = access.config.clone();
         let config = config_file.as_deref().map(crate::context::read_config).transpose()?;
@@ -101,6 +102,7 @@ impl EmbeddedOptions {
                 return Err(CliError::new(ExitClass::Corrupt, text));
             }
         }
+
         let mut config = config.unwrap_or_default();
         // Reading must not change anything: the jobs of lost workers stay as they are, and nothing expires.
         config.coordinator.grace_period = Span::seconds(24 * 3600);
@@ -120,18 +122,18 @@ impl EmbeddedOptions {
     }
 }
 
-/// A running cluster.
+/// A cluster that is running inside this process.
 pub struct Embedded {
-    /// How clients reach it.
+    /// How clients reach the cluster.
     pub access: Access,
-    /// Its settings.
+    /// The cluster's effective settings.
     pub config: ClusterConfig,
     workers: Parts,
     coordinators: Parts,
     _locks: Vec<Flock<File>>,
 }
 
-/// All coordinators or all workers. They stop together.
+/// The tasks that run either all coordinators or all workers, which stop together.
 struct Parts {
     running: JoinSet<Result<()>>,
     shutdown: CancellationToken,
@@ -142,7 +144,7 @@ impl Parts {
         Self { running: JoinSet::new(), shutdown: CancellationToken::new() }
     }
 
-    /// Waits until one of them fails. Ignores those that end without an error.
+    /// Waits until a node fails, ignoring nodes that exit without an error.
     async fn failed(&mut self) -> CliError {
         loop {
             match self.running.join_next().await {
@@ -156,7 +158,7 @@ impl Parts {
         }
     }
 
-    /// Stops all of them and waits until they have ended. Returns the first error.
+    /// Stops all nodes and waits for them to exit. Returns the first error.
     async fn stop(mut self, what: &str, limit: Duration) -> Result<()> {
         self.shutdown.cancel();
         let mut first = Ok(());
@@ -167,6 +169,7 @@ impl Parts {
                 }
             }
         });
+
         if drained.await.is_err() {
             return Err(CliError::internal(format!("{what} did not stop within {limit:?}")));
         }
@@ -187,6 +190,7 @@ impl Embedded {
             return Err(CliError::usage(text)
                 .with_hint("for another cluster, choose another folder with --dir"));
         }
+
         if options.config_file.is_none()
             && !options.is_reader
             && !api::outside::is_offline()
@@ -199,25 +203,30 @@ impl Embedded {
         if !options.is_reader {
             warn_about_unused_tls(&options.config.tls, &dir, options.is_temporary);
         }
+
         let listeners = bind(options.coordinators, options.port)?;
         make_private_folder(&dir)?;
         let locks = lock(&dir, options.is_reader).await?;
-        // Before the store and the workers' folders are used, which a newer release may have changed, too.
+        // Check the format before touching the store and the workers' folders, which a newer
+        // release may also have changed.
         for node in 1..=options.coordinators {
             coordinator::check_format(&dir.join(format!("raft/n{node}")))
                 .map_err(|error| CliError::new(ExitClass::Usage, error.to_string()))?;
         }
-        // It remains if the process is killed.
+        // A killed process leaves this file behind.
         let _ = std::fs::remove_file(dir.join(STOPPING_FILE));
+
         let mut config = options.config;
         config.cluster.dir = dir.clone();
         config.cluster.token_file = dir.join("token");
         ensure_token(&config.cluster.token_file)?;
+
         let authority = Authority::open(&dir.join("tls"))?;
         let listen = config.http.listen.ip();
         let reached = if listen.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen };
         let names = Vec::from_iter((!listen.is_loopback()).then(|| reached.to_string()));
         config.tls = authority.issue("host", &names)?;
+
         config.store.uri = config.store_uri();
         probe_store(&config).await?;
         probe_data_plane(&config)?;
@@ -228,6 +237,7 @@ impl Embedded {
         } else if config.http.listen == ClusterConfig::default().http.listen {
             config.http.listen.set_port(options.port.checked_add(HTTP_OFFSET).unwrap_or(0));
         }
+
         let access = Access {
             coordinators: config.coordinator.addresses(),
             tls: authority.issue("client", &[])?,
@@ -237,6 +247,7 @@ impl Embedded {
             pid: std::process::id(),
             ..Access::default()
         };
+
         let mut embedded = Self {
             access,
             config,
@@ -247,9 +258,11 @@ impl Embedded {
         embedded.start_coordinators(listeners, options.is_reader)?;
         embedded.start_workers(
             options.workers,
-            (options.slots, options.endpoint_slots),
+            options.slots,
+            options.endpoint_slots,
             options.is_temporary,
         )?;
+
         if !options.is_reader {
             let document = serde_json::to_vec_pretty(&embedded.access)
                 .or_internal("cannot describe the cluster")?;
@@ -271,6 +284,7 @@ impl Embedded {
             if config.http.apps_port > 0 {
                 config.http.apps_port = config.http.apps_port.saturating_add(index as u16);
             }
+
             let keys = store::SigningKeys::of_token(token.clone());
             let (fronts, handlers) = match is_reader {
                 true => Default::default(),
@@ -285,6 +299,7 @@ impl Embedded {
                 listener: Some(listener),
                 is_active: !is_reader,
             };
+
             let shutdown = self.coordinators.shutdown.clone();
             let run = async move { Ok(Coordinator::run(options, shutdown).await?) };
             self.coordinators.running.spawn(run);
@@ -295,7 +310,8 @@ impl Embedded {
     fn start_workers(
         &mut self,
         workers: u32,
-        (slots, endpoint_slots): (u32, u32),
+        slots: u32,
+        endpoint_slots: u32,
         is_temporary: bool,
     ) -> Result<()> {
         let program = own_program()?;
@@ -330,6 +346,7 @@ impl Embedded {
     ) -> Result<T> {
         let mut embedded = signals.or_exit(Self::start(options)).await?;
         let access = embedded.access.clone();
+
         let worked = async {
             let client = access.connect().await?;
             work(access, client, signals).await
@@ -338,6 +355,7 @@ impl Embedded {
             ended = worked => ended,
             error = embedded.failed() => Err(error),
         };
+
         let stopped = signals.or_exit(embedded.stop()).await;
         ended.and_then(|done| stopped.map(|()| done))
     }
@@ -358,6 +376,7 @@ impl Embedded {
         let stopping = self.config.cluster.dir.join(STOPPING_FILE);
         // A full disk must not keep the cluster from stopping.
         let _ = File::create(&stopping);
+
         let workers = self.workers.stop("the workers", limit).await;
         coordinator::finish_publishing(STOP_MARGIN).await;
         let coordinators = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
@@ -366,8 +385,9 @@ impl Embedded {
     }
 }
 
-/// Locks a cluster's folder for this process. The kernel releases the locks when the process ends, even after a crash.
-/// A reader only locks the records. Other processes wait until it has finished.
+/// Locks a cluster's folder for this process. The kernel releases the locks when the process ends,
+/// even after a crash. A read-only cluster locks only the records, and other processes wait for it
+/// to finish.
 async fn lock(dir: &Path, is_reader: bool) -> Result<Vec<Flock<File>>> {
     let running = match is_reader {
         true => None,
@@ -375,7 +395,9 @@ async fn lock(dir: &Path, is_reader: bool) -> Result<Vec<Flock<File>>> {
             wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS).await?.ok_or_else(|| already_runs(dir))?,
         ),
     };
-    // A reader looks again whether the cluster runs now.
+
+    // A read-only cluster tries only once. Its caller then checks whether the real cluster has
+    // started.
     let attempts = if is_reader { 1 } else { RECORDS_ATTEMPTS };
     let locking = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts);
     let records =
@@ -387,7 +409,7 @@ async fn lock(dir: &Path, is_reader: bool) -> Result<Vec<Flock<File>>> {
     Ok(running.into_iter().chain([records]).collect())
 }
 
-/// `None` if another process still holds the lock after some attempts.
+/// Takes the lock, or returns `None` if another process still holds it after `attempts` tries.
 async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<Flock<File>>> {
     for _ in 0..attempts {
         if let Some(lock) = try_lock(dir, name)? {
@@ -398,7 +420,7 @@ async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<F
     Ok(None)
 }
 
-/// `None` if another process holds the lock.
+/// Takes the lock, or returns `None` if another process holds it.
 fn try_lock(dir: &Path, name: &str) -> Result<Option<Flock<File>>> {
     let path = dir.join(name);
     let file = File::options().create(true).truncate(false).write(true).open(&path);
@@ -438,7 +460,8 @@ pub fn unreadable_tls_files(tls: &TlsSection) -> Vec<String> {
     problems
 }
 
-/// An embedded cluster issues its own certificates. Missing files are no error, because earlier releases started anyway.
+/// Warns that `[tls]` is ignored, because an embedded cluster issues its own certificates. Missing
+/// files are not an error, because earlier releases started anyway.
 fn warn_about_unused_tls(tls: &TlsSection, dir: &Path, is_temporary: bool) {
     let own_folder = dir.join("tls");
     let is_own = std::path::absolute(&tls.ca).is_ok_and(|ca| ca.starts_with(&own_folder));
@@ -474,6 +497,7 @@ fn bind(coordinators: u32, port: u16) -> Result<Vec<TcpListener>> {
         return Err(CliError::usage(text)
             .with_hint("an even number tolerates no more failures than the next smaller odd one"));
     }
+
     (0..coordinators)
         .map(|index| {
             let wanted = if port == 0 { Some(0) } else { port.checked_add(index as u16) };
@@ -484,6 +508,7 @@ fn bind(coordinators: u32, port: u16) -> Result<Vec<TcpListener>> {
                      coordinators needs a port"
                 ))
             })?;
+
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, wanted));
             let listener = TcpListener::bind(address).map_err(|error| {
                 let text = format!("cannot listen on {address}: {error}");

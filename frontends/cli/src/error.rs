@@ -15,21 +15,21 @@ pub struct CliError {
     in_result: bool,
 }
 
-/// What every command returns.
+/// The result type of every command.
 pub type Result<T, E = CliError> = std::result::Result<T, E>;
 
 impl CliError {
-    /// A failure of one class.
+    /// Creates an error whose `class` determines the exit code.
     pub fn new(class: ExitClass, message: impl Into<String>) -> Self {
         Self { class, message: message.into(), hint: None, in_result: false }
     }
 
-    /// A mistake in the command line or a file.
+    /// Creates an error for a mistake in the command line or a file.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ExitClass::Usage, message)
     }
 
-    /// A failure that the user did not cause.
+    /// Creates an error for a failure that the user did not cause.
     pub fn internal(message: impl Into<String>) -> Self {
         Self::new(ExitClass::Internal, message)
     }
@@ -56,22 +56,22 @@ impl CliError {
         self
     }
 
-    /// Whether the printed result already contains the error.
+    /// Returns whether the printed result already contains the error.
     pub fn is_told_by_result(&self) -> bool {
         self.in_result
     }
 
-    /// What happened, without the hint.
+    /// Returns the message without the hint.
     pub fn message(&self) -> &str {
         &self.message
     }
 
-    /// The class that decides the exit code.
+    /// Returns the class that determines the exit code.
     pub fn class(&self) -> ExitClass {
         self.class
     }
 
-    /// The error as a JSON document, for `--json`.
+    /// Returns the error as a JSON document, for `--json`.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({ "error": self.message, "class": self.class, "hint": self.hint })
     }
@@ -87,12 +87,13 @@ impl fmt::Display for CliError {
     }
 }
 
-/// Adds to an error what was tried, such as "cannot read `x`: no such file".
+/// Converts an error to a [`CliError`] with a context prefix, as in "cannot read `x`: no such
+/// file".
 pub trait Context<T> {
-    /// For mistakes in the command line, a file or a value.
+    /// Reports the error as a mistake in the command line, a file or a value.
     fn or_usage(self, tried: impl fmt::Display) -> Result<T>;
 
-    /// For all other errors.
+    /// Reports the error as an internal failure.
     fn or_internal(self, tried: impl fmt::Display) -> Result<T>;
 }
 
@@ -137,8 +138,8 @@ from_errors!(
     algorithms::RequestError,
     trainer::TrainError,
     trainer::DataPlaneError,
-    trainer::plan::DeviceError,
-    trainer::plan::PlanError,
+    planner::DeviceError,
+    planner::PlanError,
 );
 
 impl From<requests::Error> for CliError {

@@ -23,7 +23,7 @@ use crate::{output, waiting};
 
 /// Shortest time between two printed steps, so that log files stay short.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often it asks why work waits.
+/// How often to ask the leader why work is waiting.
 const WAITS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shows a job's events until it ends, and returns its last status.
@@ -31,6 +31,7 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
     let mut events = client.watch(job).await?;
     let mut view = View::new(json);
     let mut last: Option<JobStatus> = None;
+
     loop {
         let queued = last.as_mut().filter(|status| status.phase == Phase::Queued);
         let event = tokio::select! {
@@ -47,27 +48,32 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
             }
         };
         let Some(event) = event.transpose()? else { break };
+
         view.show(&event);
         if let JobEvent::Status(status) = event {
             for (index, report) in status.data.iter().enumerate() {
                 let known = last.as_ref().and_then(|last| last.data.get(index));
                 if known != Some(report) {
-                    // A warning may be added at the end of the job.
+                    // A report can gain a warning at the end of the job. Print only the new part.
                     let (text, known) = (report.to_string(), known.map(|it| format!("{it}\n  ")));
                     view.say(known.and_then(|it| text.strip_prefix(&it)).unwrap_or(&text));
                 }
             }
+
             let known = last.as_ref().and_then(|last| last.warning.as_ref());
             if let Some(warning) = status.warning.as_ref().filter(|it| Some(*it) != known) {
                 view.say(&format!("warning: {warning}"));
             }
-            // A reason that names a rule has its evidence, too.
+
+            // Skip the rule that stopped the job, because the status reason already includes its
+            // evidence.
             let is_news = |verdict: &&Verdict| {
                 matches!(verdict.state, RuleState::Found | RuleState::Unjudged)
                     && status.stopped_by.as_ref() != Some(&verdict.rule)
                     && last.as_ref().is_none_or(|last| !last.rules.contains(verdict))
             };
             status.rules.iter().filter(is_news).for_each(|verdict| view.say(&verdict.to_string()));
+
             let ended = status.phase.is_terminal();
             if ended && !status.not_finite.is_empty() {
                 let values = api::metrics::join(Default::default(), &status.not_finite);
@@ -79,6 +85,7 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
             }
         }
     }
+
     view.finish();
     last.filter(|status| status.phase.is_terminal()).ok_or_else(|| {
         let text = format!("the connection closed before job `{job}` ended");
@@ -100,7 +107,8 @@ async fn print_throttled(mut lines: watch::Receiver<String>) -> Infallible {
     std::future::pending().await
 }
 
-/// Shows the progress of a record that is no workload until it ends, and returns it. With `json`, each change is an event.
+/// Shows the progress of a record that is not a workload, such as a search, and returns the record
+/// once it ends. With `json`, each change is printed as an event.
 pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) -> Result<Entry> {
     let bar = if json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     set_template(&bar, "  [{bar:24}] {percent}% {wide_msg}");
@@ -132,17 +140,20 @@ pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) ->
         }
         row.ended_ms.is_some()
     };
+
     let ended = tokio::select! {
         ended = client.wait_until(kind, id, has_ended) => ended?,
         never = tell_wait(client, &bar, kind, id, json) => match never {},
         never = print_throttled(lines) => match never {},
     };
+
     bar.finish_and_clear();
     let deleted = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
     Ok(Entry::new(kind.to_owned(), ended.ok_or_else(deleted)?)?)
 }
 
-/// The same until Ctrl-C, which ends this program but not the record. `hint`: what `cluster follow` then does.
+/// Like [`follow_record`], but Ctrl-C exits the process and leaves the work running. `hint`
+/// describes what `cluster follow` would then do.
 pub async fn or_leave(
     client: &ClusterClient,
     kind: &str,
@@ -160,14 +171,16 @@ pub async fn or_leave(
     }
 }
 
-/// Why work waits, after a pause. `None` if nobody can tell now: the watch beside it reports a cluster that is gone.
+/// Sleeps, then fetches the reasons why work is waiting. Returns `None` on failure, because the
+/// caller's concurrent watch reports a lost cluster.
 pub async fn next_waits(client: &ClusterClient) -> Option<Waits> {
     tokio::time::sleep(WAITS_INTERVAL).await;
     client.waits().await.ok()
 }
 
-/// The place of a workload in the queue, after a pause, and as soon as it has one. Only the first ones there have their
-/// reasons in their records. `name`: its name or its id, perhaps with `@`.
+/// Polls until the workload appears in the queue, and returns its entry. Polling is needed because
+/// only the first workloads in the queue have their reasons in their records. `name` is a name or
+/// an id, with or without `@`.
 pub async fn next_reason(client: &ClusterClient, name: &str) -> Waiting {
     loop {
         tokio::time::sleep(WAITS_INTERVAL).await;
@@ -182,7 +195,7 @@ pub async fn next_reason(client: &ClusterClient, name: &str) -> Waiting {
     }
 }
 
-/// The event that says why a record waits, or the step of a pipeline's run.
+/// Prints the JSON event that explains why a record or a pipeline step is waiting.
 pub fn print_waiting(kind: &str, id: &str, reason: &str, step: Option<&str>) {
     output::json(
         &json!({ "event": "waiting", "kind": kind, "id": id, "step": step, "reason": reason }),
@@ -213,7 +226,7 @@ async fn print_queue_reasons(
     let mut said = String::new();
     loop {
         let waits = next_waits(client).await.unwrap_or_default();
-        if let Some(why) = waits.of(kind, id).filter(|why| *why != said) {
+        if let Some(why) = waits.of(kind, id).as_deref().filter(|why| *why != said) {
             match json {
                 true => print_waiting(kind, id, waits.bare(kind, id).unwrap_or(why), None),
                 false => bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::cell(why))),
@@ -223,7 +236,7 @@ async fn print_queue_reasons(
     }
 }
 
-/// Returns an error if a record that has ended has failed or was stopped.
+/// Returns an error if the finished record failed or was stopped.
 pub fn outcome_of(Entry { kind, envelope, row, .. }: &Entry) -> Result<()> {
     let text = format!("{kind} `{}` {}", envelope.id, sentence(row.phase, &row.reason));
     match row.phase {
@@ -233,14 +246,14 @@ pub fn outcome_of(Entry { kind, envelope, row, .. }: &Entry) -> Result<()> {
     }
 }
 
-/// "rank 1 on w2: exited with code 3".
+/// Formats a failure, such as "rank 1 on w2: exited with code 3".
 pub fn first_failure(failure: &Failure) -> String {
     let rank = failure.rank.map_or_else(String::new, |rank| format!("rank {} on ", rank.0));
     format!("{rank}{}: {}", failure.worker, failure.cause)
 }
 
-/// The phase and the reason, such as "succeeded: its model is recorded". If the reason already
-/// starts with the phase, it is not repeated.
+/// Formats a phase and its reason, such as "succeeded: its model is recorded". The phase is not
+/// repeated if the reason starts with it.
 pub fn sentence(phase: Phase, reason: &str) -> String {
     let reason = worker::plain(reason);
     match reason.starts_with(&phase.to_string()) {
@@ -279,7 +292,7 @@ fn set_template(bar: &ProgressBar, template: &str) {
 enum View {
     Json,
     Bar(ProgressBar, Rate),
-    /// `last` is the time when a step was last printed. `said` is the last printed status.
+    /// Plain lines, for output that is not a terminal.
     Lines {
         last: Option<Instant>,
         said: String,

@@ -1,4 +1,5 @@
-//! What answers at the HTTP ports of the coordinators: the console, MLflow's API, SageMaker's, and the registry of images.
+//! Assembles the frontends that a coordinator serves on its HTTP port: the console, the MLflow and
+//! SageMaker APIs, and the container image registry.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::error::{CliError, Context, Result};
 use crate::processes::own_program;
 use crate::{api_options, task_handlers};
 
-/// The fronts of one coordinator, and the handlers of its tasks.
+/// Builds one coordinator's frontends and task handlers.
 pub fn start(
     config: &ClusterConfig,
     coordinators: &[Address],
@@ -28,6 +29,7 @@ pub fn start(
     let uri = &section.uri;
     let host = Host::new(config, &config.cluster.dir, own_program()?, keys.token());
     let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
+
     let catalogue =
         Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)?;
     let options = ApiOptions {
@@ -36,16 +38,19 @@ pub fn start(
         instance_types: config.instance_types.clone(),
         ..api_options::of(host.clone())
     };
-    // It connects later: the coordinator of this process has not started yet.
+
+    // The client connects lazily, because this process's coordinator has not started yet.
     let client = ClusterClient::with_keys(coordinators, &config.tls, keys)?;
-    // Its own requests name records by their ids.
+    // The cluster's internal requests refer to records by id.
     let client = client.as_caller(client.caller().clone().at(api::caller::Front::Cluster, None));
+
     let live = keys.clone();
     let spawn: Spawn =
         Arc::new(move |task| Box::pin(Host { token: live.token(), ..host.clone() }.run(task)));
     let mut handlers = TaskHandlers::new(config, keys, spawn);
     task_handlers::add_light(&mut handlers, &options, &client);
     let reports = Some(task_handlers::metrics::store_reports(client.clone()));
+
     let store = Store::open(&section, uri).or_usage("cannot open the store")?;
     let aws = sagemaker::router(options.clone());
     let aws = Some(aws.or_usage(format!("cannot use `{uri}` for buckets"))?);
@@ -54,15 +59,18 @@ pub fn start(
         store: store.clone(),
         keys: keys.clone(),
     });
+
     let registry =
         oci::RegistryOptions { client: client.clone(), store: store.clone(), keys: keys.clone() };
     tokio::spawn(oci::sweep_forever(client.clone(), store.clone()));
+
     let apps_url = config.http.apps_url.trim_end_matches('/');
     let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
     let urls = [apps_url, config.openid.console_url.trim_end_matches('/')].into_iter();
     let hosts = hosts
         .chain(urls.filter_map(|url| Some(url.split_once("://")?.1.replace("*.", ""))))
         .collect();
+
     let apps = Arc::new(Apps::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
     let openid = config.openid.clone();
@@ -81,6 +89,7 @@ pub fn start(
     };
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console);
+
     Ok((
         Fronts {
             aws,

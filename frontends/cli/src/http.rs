@@ -1,4 +1,4 @@
-//! How this machine reaches the HTTP port of a coordinator. On any address but loopback, that port uses TLS.
+//! Finds and calls a coordinator's HTTP port. The port uses TLS unless it listens on loopback.
 
 use std::error::Error;
 use std::net::{SocketAddr, UdpSocket};
@@ -16,13 +16,13 @@ use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 
-/// Time limit for the test of a port.
+/// The timeout for probing a port.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why there is no URL.
+/// The message to show when there is no HTTP URL.
 pub const NO_HTTP: &str = "no coordinator accepts HTTP requests";
 
-/// The URL of an endpoint at one of the coordinators. `None` if no coordinator serves HTTP.
+/// Returns the URL for invoking an endpoint, or `None` if no coordinator serves HTTP.
 pub async fn invocations(
     access: &Access,
     client: &ClusterClient,
@@ -32,20 +32,24 @@ pub async fn invocations(
     Ok(url.map(|url| format!("{url}/endpoints/{name}/invocations")))
 }
 
-/// Such as `https://host1:7080`. `None` if no coordinator serves HTTP.
+/// Returns a coordinator's HTTP URL, such as `https://host1:7080`, or `None` if no coordinator
+/// serves HTTP.
 pub async fn url(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
     Ok(find(access, client).await?.map(|(listen, reached)| url_with_warning(listen, &reached)))
 }
 
-/// The same for clients that send this command line's credentials. With a key, they can also use a coordinator's own port.
+/// Like [`base_url`], for programs that send the CLI's credentials. With an API key, they can also
+/// use a coordinator's main port.
 pub async fn url_for_programs(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
     let proof = access.credential()?.map(|credential| credential.caller().proof);
     if matches!(proof, Some(Proof::Job(_))) && !access.http.is_empty() {
         return Ok(Some(access.http.clone()));
     }
+
     let Some((listen, reached)) = find(access, client).await? else { return Ok(None) };
     if proof.is_some() && access.tls.is_enabled() && is_closed(listen, &reached) {
-        // It is of no use if the coordinator is of an earlier release, or its certificate lacks this name.
+        // Probe the main port first. It is unusable if the coordinator runs an earlier release, or
+        // its certificate lacks this name.
         let (own, asking) = (format!("https://{reached}"), member(&access.tls)?);
         let asking =
             asking.timeout(CHECK_TIMEOUT).build().map_err(|error| no_answer(&own, &error))?;
@@ -54,16 +58,19 @@ pub async fn url_for_programs(access: &Access, client: &ClusterClient) -> Result
             return Ok(Some(own));
         }
     }
+
     Ok(Some(url_with_warning(listen, &reached)))
 }
 
-/// Where a coordinator that answers listens for HTTP, and the address at which it has answered.
+/// Finds a live coordinator that serves HTTP. Returns its HTTP listen address, and the address by
+/// which this client reaches it.
 async fn find(access: &Access, client: &ClusterClient) -> Result<Option<(SocketAddr, Address)>> {
     let (known, all) = (&access.coordinators, client.status().await?.coordinators);
     let is_direct = |one: &CoordinatorView| {
         one.http.is_some() && known.iter().any(|known| known.to_string() == one.address)
     };
-    // The cluster knows them by other names, so only a question shows which of them is alive.
+
+    // The cluster knows its coordinators by other names, so try each address to see which is alive.
     if known.len() > 1 && !all.iter().any(is_direct) {
         for one in known.chunks(1) {
             let alone = ClusterClient::new(one, &access.tls, &access.token()?)?;
@@ -74,10 +81,11 @@ async fn find(access: &Access, client: &ClusterClient) -> Result<Option<(SocketA
             }
         }
     }
+
     Ok(choose(known, &all).map(|(listen, reached)| (listen, reached.clone())))
 }
 
-/// Whether it listens on the loopback of another host.
+/// Returns whether the HTTP port listens only on another host's loopback interface.
 fn is_closed(listen: SocketAddr, reached: &Address) -> bool {
     // Only an address of this host can be bound.
     let is_elsewhere = |found: SocketAddr| UdpSocket::bind((found.ip(), 0)).is_err();
@@ -96,13 +104,13 @@ fn url_with_warning(listen: SocketAddr, reached: &Address) -> String {
     http_url(listen, reached)
 }
 
-/// The URL of one of these coordinators.
+/// Returns the HTTP URL of one of these coordinators.
 pub fn url_among(known: &[Address], coordinators: &[CoordinatorView]) -> Option<String> {
     choose(known, coordinators).map(|(listen, reached)| http_url(listen, reached))
 }
 
-/// Where a coordinator listens for HTTP, and by which of the `known` addresses it is reached. Behind a forwarded port, none
-/// of them is the coordinator's own.
+/// Picks a coordinator's HTTP listen address and the `known` address that reaches it. Behind a
+/// forwarded port no known address matches, so the first is used.
 fn choose<'a>(
     known: &'a [Address],
     coordinators: &[CoordinatorView],
@@ -119,23 +127,23 @@ fn host(address: &Address) -> String {
     text.rsplit_once(':').map_or(&*text, |(host, _)| host).to_owned()
 }
 
-/// A client that trusts only the cluster's authority.
+/// Returns a builder for a client that trusts only the cluster's certificate authority.
 fn member(tls: &TlsSection) -> Result<ClientBuilder> {
     let tls = Certificates::load(tls).and_then(|found| found.client());
     Ok(Client::builder().no_proxy().tls_backend_preconfigured(tls.or_usage("cannot use [tls]")?))
 }
 
-/// A POST request with the key or the cluster's token to a coordinator.
+/// Builds a POST request to a coordinator, authenticated with the API key or the cluster token.
 pub fn post(access: &Access, url: &str) -> Result<RequestBuilder> {
     post_as(&access.tls, &access.token()?, url)
 }
 
-/// The same with these certificates and this token. An `http` URL must be on loopback.
+/// Builds a POST request with explicit certificates and token. An `http` URL must be on loopback.
 pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBuilder> {
     request(Method::POST, tls, token, url)
 }
 
-/// The same with any method.
+/// Builds a request with any method, with the same requirements as [`post_with_credentials`].
 pub fn request(
     method: Method,
     tls: &TlsSection,
@@ -149,6 +157,7 @@ pub fn request(
             .request(method, url)
             .bearer_auth(token.reveal()));
     }
+
     let mut parsed = Url::parse(url).or_usage(url)?;
     let addresses = parsed.socket_addrs(|| None).map_err(|error| no_answer(url, &error))?;
     // This name is in every certificate of the cluster.
@@ -158,7 +167,8 @@ pub fn request(
     Ok(client.request(method, parsed).bearer_auth(token.reveal()))
 }
 
-/// Warns if other programs cannot use an `https` URL. They compare its host with the names in the certificate.
+/// Warns if other programs cannot use `url`. Unlike this CLI, they check an `https` host against
+/// the names in the certificate.
 pub async fn check(access: &Access, url: &str) -> Result<()> {
     if let Err(mut error) = ping(access, url).await? {
         if error.message().contains("not valid for name") {
@@ -171,7 +181,8 @@ pub async fn check(access: &Access, url: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether an HTTP port answers at a URL. The outer error is one of this machine's certificates or token.
+/// Checks whether an HTTP port responds at `url`. The outer error is a problem with this machine's
+/// certificates or token.
 pub async fn ping(access: &Access, url: &str) -> Result<Result<()>> {
     let is_plain = url.starts_with("http:");
     let client = if is_plain { Client::builder().no_proxy() } else { member(&access.tls)? };
@@ -180,7 +191,7 @@ pub async fn ping(access: &Access, url: &str) -> Result<Result<()>> {
     Ok(ping.send().await.map(drop).map_err(|error| no_answer(url, &error)))
 }
 
-/// The error of a request, with its innermost cause.
+/// Builds the error for a failed request from its innermost cause.
 pub fn no_answer(url: &str, error: &(dyn Error + 'static)) -> CliError {
     let cause = std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
     CliError::new(ExitClass::Unavailable, format!("no answer from {url}: {cause}"))
@@ -209,6 +220,7 @@ mod tests {
                 http: Some(listen.to_owned()),
             };
             let known = [known.parse().expect("an address")];
+
             let (listen, reached) = choose(&known, &[view]).expect("one serves HTTP");
             assert_eq!(http_url(listen, reached), expected);
         }

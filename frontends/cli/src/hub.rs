@@ -1,5 +1,5 @@
-//! Models on the Hugging Face hub. Its files are kept where `huggingface_hub` keeps them, so each is
-//! downloaded once for both.
+//! Downloads models from the Hugging Face hub. The cache is shared with `huggingface_hub`, so a
+//! file is downloaded only once for both.
 
 mod address;
 mod client;
@@ -18,7 +18,7 @@ pub use address::Address;
 use address::{is_commit, is_inside};
 use client::Client;
 
-/// What an import reads besides config.json and the weights.
+/// The files that an import reads besides config.json and the weights. The first is required.
 const DOCUMENTS: [&str; 5] = [
     "tokenizer.json",
     "tokenizer_config.json",
@@ -28,30 +28,31 @@ const DOCUMENTS: [&str; 5] = [
 ];
 const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
-/// What to do with a model that the engine does not have.
+/// The hint for a model that the built-in engine does not support.
 pub const RUN_VLLM: &str =
     "`cluster serve` and `cluster deploy` run it without an import, with vLLM or transformers";
 
-/// The hub, and the folder with its files.
+/// Access to the Hugging Face hub and its local cache.
 pub struct Hub {
-    /// Or why the hub is not asked.
+    /// The client, or the reason why the hub may not be contacted.
     client: Result<Client, String>,
     cache: PathBuf,
 }
 
-/// A model at one commit.
+/// A hub model resolved to one commit.
 pub struct Pinned {
-    /// What was asked for.
+    /// The URI that the user requested.
     pub address: Address,
-    /// What that means now.
+    /// The repository, commit and file that the URI currently resolves to.
     pub source: Source,
 }
 
 /// A model in the cache.
 pub struct Fetched {
-    /// Its folder or its GGUF file.
+    /// The model's folder or GGUF file.
     pub path: PathBuf,
-    /// The files that it may have, although the cache lacks them. Only the hub could tell.
+    /// Files missing from the cache that the model may have, which could not be checked without the
+    /// hub.
     pub doubtful: Vec<&'static str>,
 }
 
@@ -59,13 +60,13 @@ fn variable(name: &str) -> Option<String> {
     Some(std::env::var(name).ok()?.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// `HF_HOME`, or its default.
+/// Returns `HF_HOME`, or its default.
 pub fn home() -> Result<PathBuf> {
     let caches = || Some(variable("XDG_CACHE_HOME").unwrap_or("~/.cache".into()) + "/huggingface");
     folder(&variable("HF_HOME").or_else(caches).unwrap_or_default())
 }
 
-/// A path from a variable, as `huggingface_hub` reads it.
+/// Expands `~/` in a path and makes it absolute, as `huggingface_hub` does.
 fn folder(text: &str) -> Result<PathBuf> {
     let path = match text.strip_prefix("~/") {
         None => PathBuf::from(text),
@@ -77,7 +78,7 @@ fn folder(text: &str) -> Result<PathBuf> {
 }
 
 impl Hub {
-    /// With the user's own token and cache.
+    /// Opens the hub with the current user's token and cache.
     pub fn of_user() -> Result<Self> {
         let saved = || {
             let path = variable("HF_TOKEN_PATH").map(|path| folder(&path));
@@ -88,8 +89,9 @@ impl Hub {
         Self::new(token.or_else(saved).as_deref(), None)
     }
 
-    /// For a request to a coordinator. The token and the cache of its host are not the caller's, and could
-    /// hold gated models. So `cache` takes the place of the latter, unless HF_HUB_OFFLINE is set.
+    /// Opens the hub with an explicit token and cache, as a coordinator does for a request. The
+    /// host's own token and cache do not belong to the caller, and could expose gated models.
+    /// `cache` therefore replaces the host's cache, unless HF_HUB_OFFLINE is set.
     pub fn new(token: Option<&str>, cache: Option<&Path>) -> Result<Self> {
         let is_on = |text: String| ["1", "on", "yes", "true"].contains(&&*text.to_lowercase());
         let is_online = !variable("HF_HUB_OFFLINE").is_some_and(is_on);
@@ -100,6 +102,7 @@ impl Hub {
             (None, Ok(())) => Ok(Client::new("https://huggingface.co", token)?),
             (None, Err(forbidden)) => Err(forbidden.to_string()),
         };
+
         let cache = match (cache.filter(|_| is_online), variable("HF_HUB_CACHE")) {
             (Some(cache), _) => cache.to_owned(),
             (None, Some(cache)) => folder(&cache)?,
@@ -108,16 +111,17 @@ impl Hub {
         Ok(Self { client, cache })
     }
 
-    /// The folder of a repository in the cache.
+    /// Returns a repository's folder in the cache.
     fn place(&self, repository: &str) -> PathBuf {
         self.cache.join(format!("models--{}", repository.replace('/', "--")))
     }
 
-    /// Finds the commit that an address means. Without the hub, it is the one that was downloaded last.
+    /// Resolves a URI to a commit. If the hub is unavailable, the last downloaded commit is used.
     pub async fn pin(&self, address: Address) -> Result<Pinned> {
         let Address { repository, revision, file } = address.clone();
         let known = std::fs::read_to_string(self.place(&repository).join("refs").join(&revision));
         let known = known.ok().map(|it| it.trim().to_owned()).filter(|it| is_commit(it));
+
         let commit = match (&self.client, known) {
             _ if is_commit(&revision) => revision,
             (Err(why), known) => known.ok_or_else(|| self.not_cached(&address, why))?,
@@ -140,7 +144,8 @@ impl Hub {
         CliError::new(ExitClass::NotFound, text)
     }
 
-    /// Downloads what an import needs. `takes_any`: of a model that cannot be imported, what Python needs.
+    /// Downloads the files that an import needs. With `allow_python`, a model that cannot be
+    /// imported is downloaded for Python to serve instead.
     pub async fn fetch(
         &self,
         Pinned { address, source }: &Pinned,
@@ -149,13 +154,16 @@ impl Hub {
         let place = self.place(&source.repository);
         let snapshot = place.join("snapshots").join(&source.commit);
         let path = source.file.as_ref().map_or_else(|| snapshot.clone(), |it| snapshot.join(it));
-        // As in `huggingface_hub`, an empty file here says that the commit has none of this name.
+        // As in `huggingface_hub`, an empty file here records that the commit has no file of that
+        // name.
         let absent = place.join(".no_exist").join(&source.commit);
+
         let is_cached = path.is_file() || [WEIGHTS, INDEX].iter().any(|it| path.join(it).exists());
-        // A download that has stopped between two shards must go on.
+        // A download that was interrupted between two shards is incomplete, and must continue.
         let shards_of = || shards(address, &read_json(&path.join(INDEX)).ok()?).ok();
         let is_whole =
             is_cached && shards_of().into_iter().flatten().all(|it| path.join(it).exists());
+
         let listed = match &self.client {
             Ok(client) => client
                 .list(&source.repository, &source.commit, is_whole)
@@ -170,6 +178,7 @@ impl Hub {
                 if !(is_offline && is_cached) {
                     return Err(error);
                 }
+
                 let is_known =
                     |name: &&str| [&path, &absent].iter().any(|it| it.join(name).exists());
                 let doubtful = DOCUMENTS.into_iter().filter(|it| path.is_dir() && !is_known(it));
@@ -183,6 +192,7 @@ impl Hub {
                 return Ok(Fetched { path, doubtful });
             }
         };
+
         let get = |name: &str| download::file(client, source, name.to_owned(), &place);
         if source.file.is_none() {
             check_files(address, &files)?;
@@ -202,16 +212,18 @@ impl Hub {
                     CliError::usage(format!("`{address}`: {error}")).with_hint(RUN_VLLM)
                 })?;
                 check_weights(address, &files)?;
+
                 for name in DOCUMENTS {
                     match files.contains(name) {
                         true => get(name).await?,
-                        // A cache may be read-only.
+                        // Ignore errors, because the cache may be read-only.
                         false => download::remember(&absent.join(name), "").unwrap_or_default(),
                     }
                 }
                 if files.contains(import::TOOL_TEMPLATE) {
                     get(import::TOOL_TEMPLATE).await?;
                 }
+
                 let first = if files.contains(WEIGHTS) { WEIGHTS } else { INDEX };
                 get(first).await?;
                 if first == INDEX {
@@ -221,6 +233,7 @@ impl Hub {
                 }
             }
         }
+
         if !is_commit(&address.revision) {
             download::remember(&place.join("refs").join(&address.revision), &source.commit)?;
         }
@@ -233,7 +246,7 @@ fn read_json(path: &Path) -> Result<Value> {
     serde_json::from_slice(&bytes).or_usage(format!("`{}` is not JSON", path.display()))
 }
 
-/// The files that an index names.
+/// Returns the shard files that a safetensors index lists.
 fn shards(address: &Address, index: &Value) -> Result<BTreeSet<String>> {
     let names = index["weight_map"].as_object().into_iter().flat_map(|map| map.values());
     let plain = |name: &Value| match name.as_str() {
@@ -245,7 +258,7 @@ fn shards(address: &Address, index: &Value) -> Result<BTreeSet<String>> {
     names.map(plain).collect()
 }
 
-/// Refuses a repository that holds no model of `transformers`.
+/// Rejects a repository that does not hold a `transformers` model.
 fn check_files(address: &Address, files: &BTreeSet<String>) -> Result<()> {
     if files.contains("adapter_config.json") {
         return Err(CliError::usage(format!("`{address}` is an adapter, not a model")).with_hint(
@@ -255,7 +268,7 @@ fn check_files(address: &Address, files: &BTreeSet<String>) -> Result<()> {
     if files.contains("config.json") { Ok(()) } else { Err(lacks(address, "config.json", files)) }
 }
 
-/// Refuses a model that could not be imported after its download.
+/// Rejects a model that lacks the weights or tokenizer for an import, before they are downloaded.
 fn check_weights(address: &Address, files: &BTreeSet<String>) -> Result<()> {
     if !files.contains(WEIGHTS) && !files.contains(INDEX) {
         return Err(match PICKLES.into_iter().find(|name| files.contains(*name)) {
@@ -276,7 +289,7 @@ fn lacks(address: &Address, what: &str, files: &BTreeSet<String>) -> CliError {
     }
 }
 
-/// A name for a model: `smollm2-135m-instruct` for `SmolLM2-135M-Instruct`.
+/// Derives a valid model name: `SmolLM2-135M-Instruct` becomes `smollm2-135m-instruct`.
 pub(crate) fn name_after(stem: &str) -> Result<Name> {
     let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let name: String = stem.chars().take(63).map(legal).collect();

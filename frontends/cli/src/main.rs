@@ -1,8 +1,9 @@
-//! The `cluster` program of Cohort. It contains all roles and all commands.
+//! Cohort's `cluster` binary, which contains every server role and every command.
 
 #![forbid(unsafe_code)]
 
-/// Replaces the usual macro, which panics if the terminal has closed. Jobs must still save then.
+/// Replaces the standard macro, which panics if the terminal has closed. Jobs must still save their
+/// checkpoints in that case.
 macro_rules! eprintln {
     ($($text:tt)*) => {{
         let line = format!($($text)*) + "\n";
@@ -45,7 +46,8 @@ use crate::args::Global;
 use crate::commands::{Command, spelling};
 use crate::error::Context;
 
-/// Files that a process may open. Some programs take long to start if this is much larger.
+/// The cap when raising the open file limit. Some programs start slowly if the limit is much
+/// higher.
 const FILES_MAX: u64 = 1 << 16;
 /// The flags that take `true`, `false` or nothing.
 const OPTIONAL_VALUES: [&str; 2] = ["--administrator", "--require-approval"];
@@ -55,12 +57,14 @@ fn main() -> ExitCode {
     // Must come before any use of TLS.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_file_limit();
+
     let parsed = spelling::parse(std::env::args_os().collect());
     let parsed = parsed.or_else(|_| spelling::parse(with_equals()));
     let (cli, note) = parsed.unwrap_or_else(|error| error.exit());
     if let Some(note) = note {
         eprintln!("note: {note}");
     }
+
     start_logging(&cli.global, &cli.command);
     if matches!(cli.command, Command::Rank | Command::Replica)
         && let Err(error) = worker::confine()
@@ -68,6 +72,7 @@ fn main() -> ExitCode {
         eprintln!("error: cannot run as the user of the project: {error}");
         return ExitCode::from(ExitClass::Internal.code());
     }
+
     match cli.command {
         Command::Exec => return commands::exec(),
         Command::StartOnHost(args) => return commands::start_on_host(&args),
@@ -86,14 +91,18 @@ fn main() -> ExitCode {
         Command::CheckPart => return trainer::check::run_part(),
         _ => {}
     }
+
     warn_about_relative_libraries();
     let json = cli.global.json;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // Idle threads take blocking work in turns, so with the usual ten seconds, those of a burst would never end.
+    // Idle threads take turns at blocking work, so with the default ten-second keep-alive, the
+    // threads from a burst would never exit.
     let runtime = runtime.thread_keep_alive(Duration::from_millis(200)).enable_all().build();
     let runtime = runtime.or_internal("cannot start threads");
+
     let outcome = runtime.and_then(|runtime| runtime.block_on(commands::run(cli)));
     client::refresh_working_folder();
+
     match outcome {
         Ok(()) => ExitCode::from(ExitClass::Success.code()),
         Err(error) => {
@@ -106,8 +115,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// The arguments, with `--administrator=false` for `--administrator false`. Clap accepts only the first, because such a
-/// flag may also stand alone before a name.
+/// Returns the arguments with `--administrator false` rewritten as `--administrator=false`. Clap
+/// accepts only that form, because such a flag may also stand alone before a name.
 fn with_equals() -> Vec<OsString> {
     let mut words: Vec<OsString> = Vec::new();
     for word in std::env::args_os() {
@@ -123,7 +132,8 @@ fn with_equals() -> Vec<OsString> {
     words
 }
 
-/// They are not searched, because a rank has another working folder.
+/// Warns about relative CUDA library folders, which are ignored because ranks run in a different
+/// working folder.
 fn warn_about_relative_libraries() {
     let name = cuda::library::FOLDERS_VARIABLE;
     for folder in std::env::split_paths(&std::env::var_os(name).unwrap_or_default()) {
@@ -137,7 +147,7 @@ fn warn_about_relative_libraries() {
 /// Lets this process open more files than the usual 1,024, if the system allows it. Each connection needs one.
 fn raise_file_limit() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        // If it fails, there is only room for fewer connections.
+        // A failure only limits the number of connections.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(FILES_MAX)), hard);
     }
 }
@@ -145,14 +155,16 @@ fn raise_file_limit() {
 /// Logs go to standard error; only results go to standard output.
 fn start_logging(global: &Global, command: &Command) {
     let level = match global.verbose {
-        // s3s logs each refused request as two errors. The audit log has them. The verifier logs each connection with a
-        // wrong certificate, whose error says the same.
+        // s3s logs each refused request as two errors, although the audit log already has it. The
+        // verifier logs each connection with a bad certificate, which duplicates the connection's
+        // error.
         0 => "warn,s3s::ops=off,rustls_platform_verifier=off",
         1 => "info",
         2 => "debug",
         _ => "trace",
     };
-    // Events with the target `status` say that a server is ready, or what it waits for. `cluster up` prints its own summary.
+    // Events with the `status` target report that a server is ready, or what it is waiting for.
+    // `cluster up` prints its own summary.
     let is_server =
         matches!(command, Command::Coordinator(_) | Command::Worker(_) | Command::Join(_));
     let directives = if is_server { format!("{level},status=info") } else { level.to_owned() };
@@ -169,7 +181,7 @@ fn start_logging(global: &Global, command: &Command) {
         .init();
 }
 
-/// The start of a line of the log: the time, and the request that is being answered.
+/// Writes the start of a log line: the time, and the id of the request being handled.
 fn stamp(line: &mut Writer<'_>) -> std::fmt::Result {
     SystemTime.format_time(line)?;
     gateway::RequestId::current().map_or(Ok(()), |id| write!(line, " request{{id={id}}}"))

@@ -15,10 +15,10 @@ use serde::Serialize;
 use crate::args::Global;
 use crate::error::{Context, Result};
 
-/// Exit code if the reader of standard output has closed it. It is the same as after SIGPIPE.
+/// The exit code when the reader of standard output has closed it, the same as after SIGPIPE.
 const EXIT_CLOSED_PIPE: i32 = 141;
 
-/// Prints a JSON document as one line. If that fails, the process ends: see [`end_unread`].
+/// Prints a JSON document as one line. Exits if the write fails: see [`exit_on_write_error`].
 pub fn json(document: &impl Serialize) {
     match serde_json::to_string(document) {
         Ok(text) => line(&text),
@@ -26,8 +26,8 @@ pub fn json(document: &impl Serialize) {
     }
 }
 
-/// Prints one line. If that fails, the process ends: see [`end_unread`]. An embedded cluster and
-/// its ranks end too, and `cluster resume` continues the job.
+/// Prints one line. Exits if the write fails: see [`exit_on_write_error`]. An embedded cluster and
+/// its ranks then end too, and `cluster resume` continues the job.
 pub fn line(text: &str) {
     if let Err(error) = writeln!(std::io::stdout(), "{text}")
         && !is_closed_terminal(&error)
@@ -36,7 +36,8 @@ pub fn line(text: &str) {
     }
 }
 
-/// When a terminal closes, it sends SIGHUP, and the command ends as after Ctrl-C.
+/// Returns whether a write failed because the terminal closed. That also sends SIGHUP, which ends
+/// the command as Ctrl-C does.
 fn is_closed_terminal(error: &std::io::Error) -> bool {
     let is_device = |found: std::fs::Metadata| found.file_type().is_char_device();
     error.raw_os_error() == Some(nix::errno::Errno::EIO as i32)
@@ -58,12 +59,13 @@ pub fn try_line(text: &str) -> Result<()> {
     writeln!(std::io::stdout(), "{text}").or_internal("cannot write the result")
 }
 
-/// Is called before a secret is printed: after `> FILE`, the jobs of this host could read it.
+/// Restricts a redirected standard output to its owner. Call this before printing a secret, or jobs
+/// on this host could read the file.
 pub fn keep_private() {
     make_private(Path::new("/proc/self/fd/1"));
 }
 
-/// Lets only its owner use a file with a secret. Pipes and terminals stay as they are.
+/// Restricts a file that holds a secret to its owner. Pipes and terminals are left unchanged.
 pub fn make_private(path: &Path) {
     let found = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file);
     let mode = found.map_or(0, |found| found.permissions().mode());
@@ -100,7 +102,7 @@ pub fn list<T: Serialize>(
     }
 }
 
-/// Prints rows under a header. If there are none, prints only `empty`.
+/// Prints rows under a header, or only `empty_message` if there are none.
 pub fn table(header: &[&str], rows: Vec<Vec<String>>, empty: &str) {
     if rows.is_empty() {
         return line(empty);
@@ -109,7 +111,7 @@ pub fn table(header: &[&str], rows: Vec<Vec<String>>, empty: &str) {
     self::rows([header].into_iter().chain(rows).collect());
 }
 
-/// The same for records, each with its project. If there are several projects, the second column names them.
+/// Like [`print_table`], but inserts a project column if the rows belong to several projects.
 pub fn table_of_projects<'a>(
     header: &[&str],
     mut rows: Vec<Vec<String>>,
@@ -126,7 +128,7 @@ pub fn table_of_projects<'a>(
     table(&header, rows, empty);
 }
 
-/// [`list`] with that table.
+/// Like [`print_list`], but inserts a project column if the records belong to several projects.
 pub fn list_of_projects<'a, T: Serialize>(
     global: &Global,
     records: &[T],
@@ -141,29 +143,29 @@ pub fn list_of_projects<'a, T: Serialize>(
     }
 }
 
-/// Prints rows in columns.
-pub fn rows(rows: Vec<Vec<String>>) {
+/// Prints rows in aligned columns.
+pub fn rows(table_rows: Vec<Vec<String>>) {
     let mut table = Table::new();
     table.load_preset(NOTHING);
-    table.add_rows(rows.iter().map(|row| row.iter().map(|text| cell(text)).collect::<Vec<_>>()));
+    table.add_rows(table_rows.iter().map(|row| row.iter().map(|text| cell(text)).collect::<Vec<_>>()));
     for text in table.to_string().lines() {
         line(text.trim_end());
     }
 }
 
-/// A text of a user or a program as one line, which cannot change the terminal.
+/// Converts untrusted text to a single line that cannot control the terminal.
 pub fn cell(text: &str) -> String {
     worker::plain(text).replace(['\n', '\t'], " ")
 }
 
-/// "accuracy 0.9731, loss 0.0912".
-pub fn metrics(metrics: &BTreeMap<String, f64>) -> String {
+/// Formats metrics, such as "accuracy 0.9731, loss 0.0912".
+pub fn metrics(values: &BTreeMap<String, f64>) -> String {
     let shown: Vec<String> =
-        metrics.iter().map(|(name, value)| format!("{} {}", cell(name), metric(*value))).collect();
+        values.iter().map(|(name, value)| format!("{} {}", cell(name), metric(*value))).collect();
     shown.join(", ")
 }
 
-/// A progress bar for bytes. It stays hidden if there is no terminal.
+/// Creates a progress bar that counts bytes, and is hidden if there is no terminal.
 pub fn progress_bar(doing: &str) -> ProgressBar {
     let bar = ProgressBar::new(0).with_message(doing.to_owned());
     match ProgressStyle::with_template("  {msg} [{bar:32}] {bytes}/{total_bytes}") {

@@ -1,4 +1,4 @@
-//! Charts of lines, for the terminal and as images. Both are drawn from the same [`Chart`].
+//! Line charts for the terminal and for image files. Both are drawn from the same [`Chart`].
 
 pub mod image;
 mod target;
@@ -8,28 +8,28 @@ use history::axis::Axis;
 pub use history::axis::Scale;
 pub use target::Target;
 
-/// A line as its caller has it.
+/// One line of a chart, in data coordinates.
 pub struct Line {
-    /// Its name in the legend.
+    /// The name in the legend.
     pub label: String,
-    /// Lines with the same number have the same colour in all charts.
+    /// The palette index. The same index gives the same colour in all charts.
     pub colour: usize,
-    /// Its points, in the order in which they are connected.
+    /// The points, in the order in which they are connected.
     pub points: Vec<Point>,
 }
 
-/// A point of a [`Line`].
+/// A point on a [`ChartLine`].
 #[derive(Clone, Copy)]
 pub struct Point {
-    /// Finite.
+    /// The x value, which must be finite.
     pub x: f64,
-    /// Any value.
+    /// The y value, which may be NaN or infinite.
     pub y: f64,
-    /// Whether points may be missing after it.
+    /// Whether points may be missing after this one.
     pub precedes_gap: bool,
 }
 
-/// What is shown above a chart, because it has no place in it.
+/// A symbol above a chart for something that cannot be plotted, in increasing order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Mark {
     Gap,
@@ -40,28 +40,37 @@ enum Mark {
 }
 
 impl Mark {
-    /// Its sign and its meaning.
-    fn text(self) -> (char, &'static str) {
+    fn symbol(self) -> char {
         match self {
-            Self::Gap => ('?', "points may be missing"),
-            Self::NotPositive => ('o', "0 or less"),
-            Self::NegativeInfinity => ('v', "-inf"),
-            Self::Infinity => ('^', "inf"),
-            Self::Nan => ('×', "NaN"),
+            Self::Gap => '?',
+            Self::NotPositive => 'o',
+            Self::NegativeInfinity => 'v',
+            Self::Infinity => '^',
+            Self::Nan => '×',
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Self::Gap => "points may be missing",
+            Self::NotPositive => "0 or less",
+            Self::NegativeInfinity => "-inf",
+            Self::Infinity => "inf",
+            Self::Nan => "NaN",
         }
     }
 }
 
-/// A line with coordinates from 0 to 1.
+/// A line whose coordinates are normalized to the range 0 to 1.
 struct Trace {
     label: String,
     colour: usize,
-    /// The parts that are connected. None is empty.
+    /// The runs of connected points. Each has at least one point.
     strokes: Vec<Vec<(f64, f64)>>,
     marks: Vec<(f64, Mark)>,
 }
 
-/// Lines with their axes.
+/// A set of lines with their axes, ready to draw.
 pub struct Chart {
     title: String,
     x_label: String,
@@ -71,20 +80,22 @@ pub struct Chart {
 }
 
 impl Chart {
-    /// Chooses axes that have room for all points. Texts must be free of control characters.
+    /// Creates a chart whose axes cover all points. `scales` is the x and y scale. Titles and
+    /// labels must not contain control characters.
     pub fn new(title: String, x_label: String, scales: (Scale, Scale), lines: Vec<Line>) -> Self {
         let points = || lines.iter().flat_map(|line| &line.points);
-        let x = Axis::new(scales.0, points().map(|point| point.x));
-        let y = Axis::new(scales.1, points().map(|point| point.y)).padded();
+        let (x_scale, y_scale) = scales;
+        let x = Axis::new(x_scale, points().map(|point| point.x));
+        let y = Axis::new(y_scale, points().map(|point| point.y)).padded();
         let traces = lines.into_iter().map(|line| trace(line, &x, &y)).collect();
         Self { title, x_label, x, y, traces }
     }
 
-    /// Explains the marks that it has.
+    /// Returns a line that explains the markers in this chart.
     fn key(&self) -> String {
         let marks = self.traces.iter().flat_map(|trace| &trace.marks).map(|(_, mark)| *mark);
         let marks: std::collections::BTreeSet<Mark> = marks.collect();
-        let texts = marks.iter().rev().map(|mark| format!("{} {}", mark.text().0, mark.text().1));
+        let texts = marks.iter().rev().map(|mark| format!("{} {}", mark.symbol(), mark.description()));
         texts.collect::<Vec<_>>().join("   ")
     }
 }
@@ -95,7 +106,7 @@ fn trace(line: Line, x_axis: &Axis, y_axis: &Axis) -> Trace {
     for point in line.points {
         let x = x_axis.position(point.x).unwrap_or_default();
         match (y_axis.position(point.y), strokes.last_mut()) {
-            // A program may count its steps from the beginning again.
+            // Connect only if x has not gone back, because a program may restart its step count.
             (Some(y), Some(stroke)) if is_connected && stroke[stroke.len() - 1].0 <= x => {
                 stroke.push((x, y));
             }
@@ -105,13 +116,16 @@ fn trace(line: Line, x_axis: &Axis, y_axis: &Axis) -> Trace {
             (None, _) if point.y.is_infinite() => marks.push((x, Mark::NegativeInfinity)),
             (None, _) => marks.push((x, Mark::NotPositive)),
         }
+
         is_connected = y_axis.position(point.y).is_some() && !point.precedes_gap;
         marks.extend(point.precedes_gap.then_some((x, Mark::Gap)));
     }
+
     Trace { label: line.label, colour: line.colour, strokes, marks }
 }
 
-/// At most `max` characters. The middle is left out, because the names of runs often differ at their ends.
+/// Shortens `text` to at most `max_chars` by cutting out the middle, because run names often differ
+/// only at the end.
 fn shorten(text: &str, max: usize) -> String {
     let count = text.chars().count();
     if count <= max {
@@ -149,12 +163,14 @@ mod tests {
                 let chart = chart("a", scale, &[a, b]);
                 let mut points = chart.traces[0].strokes.iter().flatten();
                 assert!(points.all(|(_, y)| (0.0..=1.0).contains(y)), "{a} {b}");
+
                 let ticks = chart.y.ticks(5);
                 assert!(ticks.len() < 12 && ticks.windows(2).all(|two| two[0].1 != two[1].1));
                 let text = terminal::draw(&chart, 60, false);
                 assert!(text.lines().all(|line| line.chars().count() <= 60), "{text}");
             }
         }
+
         let svg = image::svg(&[chart("<script>&", Scale::Linear, &[1.0])]).expect("drawn");
         assert!(svg.contains("&lt;script&gt;&amp;") && !svg.contains("<script"));
     }

@@ -1,5 +1,5 @@
-//! Finds the ranks, workers and coordinators of a cluster on this host, by reading /proc. Also what this
-//! program needs to start such processes.
+//! Finds a cluster's ranks, workers and coordinators on this host by reading /proc. Also has
+//! helpers for starting such processes.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -17,35 +17,35 @@ use crate::error::{CliError, Context, Result};
 /// A process. Its start time distinguishes it from a later process with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process {
-    /// Its id.
+    /// The process id.
     pub pid: Pid,
     start_ticks: u64,
 }
 
 impl Process {
-    /// The process with this id, if it has not ended.
+    /// Returns the process with this id, or `None` if it has exited.
     pub fn of(pid: Pid) -> Option<Self> {
         let stat = Stat::of(pid.as_raw()).filter(Stat::is_alive)?;
         Some(Self { pid, start_ticks: stat.start_ticks })
     }
 
-    /// The letter of its state, such as `S` or `T`. `None` if it has ended.
+    /// Returns the process state, such as `S` or `T`, or `None` if the process has exited.
     fn state(&self) -> Option<char> {
         let stat = Stat::of(self.pid.as_raw()).filter(Stat::is_alive)?;
         (stat.start_ticks == self.start_ticks).then_some(stat.state)
     }
 
-    /// Whether it has not ended.
+    /// Returns whether the process has not exited yet.
     pub fn is_alive(&self) -> bool {
         self.state().is_some()
     }
 
-    /// Whether a signal has stopped it.
+    /// Returns whether a signal has suspended the process.
     pub fn is_stopped(&self) -> bool {
         self.state() == Some('T')
     }
 
-    /// The path of its program. `None` if this user may not read it.
+    /// Returns the path of the executable, or `None` if this user may not read it.
     pub fn program(&self) -> Option<PathBuf> {
         fs::read_link(format!("/proc/{}/exe", self.pid)).ok()
     }
@@ -53,7 +53,7 @@ impl Process {
     /// Sends a signal.
     ///
     /// # Errors
-    /// `ESRCH` if it has ended, `EPERM` if it belongs to another user.
+    /// `ESRCH` if the process has exited, `EPERM` if it belongs to another user.
     pub fn signal(&self, signal: Signal) -> nix::Result<()> {
         if !self.is_alive() {
             return Err(Errno::ESRCH);
@@ -62,7 +62,7 @@ impl Process {
     }
 }
 
-/// The rank processes that `parent` has started, each with the rank that it was started as.
+/// Returns the rank processes that `parent` started, each with its original rank number.
 pub fn rank_processes(parent: u32) -> Vec<(u32, Pid)> {
     let mut ranks: Vec<(u32, Pid)> = procfs::processes()
         .filter(|(_, stat)| u32::try_from(stat.parent) == Ok(parent))
@@ -72,7 +72,7 @@ pub fn rank_processes(parent: u32) -> Vec<(u32, Pid)> {
     ranks
 }
 
-/// The processes of a job's ranks that any of `parents` has started, in rank order.
+/// Returns the job's rank processes that any of `parents` started, in rank order.
 pub fn ranks_of(job: &str, parents: &[Process]) -> Vec<Process> {
     let below = parents.iter().flat_map(|parent| rank_processes(parent.pid.as_raw() as u32));
     let mut ranks: Vec<(u32, Process)> = below
@@ -95,8 +95,8 @@ pub struct Roles {
 }
 
 impl Roles {
-    /// Finds the processes of the cluster with these coordinators. `whole` is the process id in the
-    /// cluster's folder.
+    /// Finds the processes of the cluster with these coordinators. `embedded_pid` is the process id
+    /// recorded in the cluster's folder.
     pub fn find(coordinators: &[Address], whole: u32) -> Self {
         let mut roles = Self::default();
         for process in all() {
@@ -115,12 +115,13 @@ impl Roles {
                 _ => {}
             }
         }
+
         roles.workers.sort_unstable();
         roles.coordinators.sort_unstable();
         roles
     }
 
-    /// The processes that start ranks.
+    /// Returns the processes that start ranks.
     pub fn parents(&self) -> Vec<Process> {
         self.whole.iter().chain(&self.workers).copied().collect()
     }
@@ -134,7 +135,7 @@ fn all() -> impl Iterator<Item = Process> {
     procfs::processes().map(process)
 }
 
-/// The command of a process and its `--config`, if it runs this binary.
+/// Returns a process's subcommand and `--config` value, if it runs the `cluster` binary.
 fn command_line(pid: Pid) -> Option<(String, Option<String>)> {
     let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     // The kernel appends " (deleted)" to the name if the file was replaced.
@@ -142,6 +143,7 @@ fn command_line(pid: Pid) -> Option<(String, Option<String>)> {
     if name.split(' ').next() != Some("cluster") {
         return None;
     }
+
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let line = String::from_utf8_lossy(&line).replace("\0--config=", "\0--config\0");
     let (mut words, mut command, mut config) = (line.split('\0').skip(1), None, None);
@@ -155,18 +157,18 @@ fn command_line(pid: Pid) -> Option<(String, Option<String>)> {
     Some((command?.to_owned(), config.map(str::to_owned)))
 }
 
-/// Whether the role's configuration names one of these coordinators.
+/// Returns whether the process's configuration names one of these coordinators.
 fn is_member(pid: Pid, config: Option<&str>, coordinators: &[Address]) -> bool {
     let default = || variable(pid.as_raw(), "COHORT_CONFIG").map(PathBuf::from);
     let Some(path) = config.map(PathBuf::from).or_else(default) else { return false };
     let folder = fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default();
     let Ok(config) = ClusterConfig::load(&folder.join(path)) else { return false };
-    // Coordinators come and go, so the lists can differ.
+    // One match is enough, because the lists can differ as coordinators join and leave.
     config.coordinator.members.iter().any(|member| coordinators.contains(&member.address))
 }
 
-/// The processes of this user that listen on one of `addresses`. There may be several, as processes
-/// can share a socket.
+/// Returns this user's processes that listen on one of `addresses`. Several processes can share a
+/// socket.
 pub fn listeners(addresses: &[SocketAddr]) -> Vec<Process> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(fs::read_to_string);
     let tables = tables.iter().flatten();
@@ -177,6 +179,7 @@ pub fn listeners(addresses: &[SocketAddr]) -> Vec<Process> {
         .flat_map(|address| reached(&listening, *address))
         .map(|inode| PathBuf::from(format!("socket:[{inode}]")))
         .collect();
+
     let holds = |process: &Process| {
         let folder = format!("/proc/{}/fd", process.pid);
         let open = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -187,28 +190,31 @@ pub fn listeners(addresses: &[SocketAddr]) -> Vec<Process> {
     found
 }
 
-/// The inodes of the sockets that accept connections to `address`: those bound to this address, or
-/// else those bound to all addresses.
+/// Returns the inodes of the sockets that accept connections to `address`: those bound to it, or
+/// else those bound to the wildcard address.
 fn reached(listening: &[(SocketAddr, String)], address: SocketAddr) -> Vec<&str> {
-    let is_any = |at: &SocketAddr| {
-        let reaches = at.is_ipv6() || address.is_ipv4();
-        reaches && at.ip().is_unspecified() && at.port() == address.port()
+    let is_wildcard = |bound: &SocketAddr| {
+        let accepts_family = bound.is_ipv6() || address.is_ipv4();
+        accepts_family && bound.ip().is_unspecified() && bound.port() == address.port()
     };
-    let at = |wanted: &dyn Fn(&SocketAddr) -> bool| -> Vec<&str> {
-        let found = listening.iter().filter(|(at, _)| wanted(at));
-        found.map(|(_, inode)| inode.as_str()).collect()
+    let inodes_where = |predicate: &dyn Fn(&SocketAddr) -> bool| -> Vec<&str> {
+        let matching = listening.iter().filter(|(bound, _)| predicate(bound));
+        matching.map(|(_, inode)| inode.as_str()).collect()
     };
-    let exact = at(&|at| *at == address);
-    if exact.is_empty() { at(&is_any) } else { exact }
+
+    let exact = inodes_where(&|bound| *bound == address);
+    if exact.is_empty() { inodes_where(&is_wildcard) } else { exact }
 }
 
-/// Address and inode in a line of /proc/net/tcp or tcp6, if it is a listening socket.
+/// Parses the address and inode from a line of /proc/net/tcp or tcp6, if it describes a listening
+/// socket.
 fn listening(line: &str) -> Option<(SocketAddr, String)> {
     /// From the kernel's include/net/tcp_states.h.
     const LISTEN: &str = "0A";
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, port) = fields.get(1)?.rsplit_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
+
     // The address consists of 4-byte words in the byte order of this machine.
     let words: Option<Vec<u32>> = (0..address.len())
         .step_by(8)
@@ -219,16 +225,18 @@ fn listening(line: &str) -> Option<(SocketAddr, String)> {
         Ok(four) => IpAddr::from(four),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
     };
+
     let inode = fields.get(9).filter(|_| fields.get(3) == Some(&LISTEN))?;
     Some((SocketAddr::new(address, port), (*inode).to_owned()))
 }
 
-/// The path of this program. Workers start it to run ranks and replicas.
+/// Returns the path of this binary, which workers start to run ranks and replicas.
 pub fn own_program() -> Result<PathBuf> {
     std::env::current_exe().or_internal("cannot find the file of this program")
 }
 
-/// The id of the replay's process, in the environment of the processes that it starts.
+/// The environment variable in which a replay passes its process id to the processes that it
+/// starts.
 pub const DIES_WITH: &str = "COHORT_DIES_WITH";
 
 /// Makes the kernel kill this coordinator or worker when the replay that started it ends.
@@ -237,7 +245,7 @@ pub fn die_with_replay() -> Result<()> {
         return Ok(());
     };
     api::protocol::control::die_with_parent().or_internal("cannot watch the replay")?;
-    // It may have ended before that call.
+    // The replay may have exited before the call above.
     if nix::unistd::getppid() != Pid::from_raw(parent) {
         return Err(CliError::internal("the replay that started this process has ended"));
     }
@@ -267,11 +275,13 @@ mod tests {
             let other = SocketAddr::from(([127, 0, 0, 2], address.port()));
             assert_eq!(listeners(&[other]), []);
         }
+
         // A socket that is bound to all addresses is found for each of them.
         let socket = std::net::TcpListener::bind("0.0.0.0:0").expect("a port");
         let port = socket.local_addr().expect("bound").port();
         let address = SocketAddr::from(([127, 0, 0, 2], port));
         assert_eq!(listeners(&[address]), [me]);
+
         // All processes that share the socket are found.
         let shared = socket.try_clone().expect("cloned");
         let mut child = std::process::Command::new("sleep")
@@ -283,6 +293,7 @@ mod tests {
         let mut both = [me, other];
         both.sort_unstable();
         assert_eq!(listeners(&[address]), both);
+
         child.kill().expect("it runs");
         child.wait().expect("it ends");
     }

@@ -1,4 +1,4 @@
-//! Reads a cluster's records, whether it runs or not.
+//! Reads a cluster's records, whether or not the cluster is running.
 
 use std::ops::Deref;
 use std::path::Path;
@@ -19,12 +19,11 @@ pub struct Reader {
     embedded: Option<Embedded>,
 }
 
-/// How long to wait for a cluster that starts, or for another reader.
+/// How long to wait for a starting cluster, or for another reader.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Whether it may help to try again.
 fn is_passing(error: &CliError) -> bool {
     matches!(error.class(), ExitClass::Conflict | ExitClass::Unavailable)
 }
@@ -38,16 +37,18 @@ impl Deref for Reader {
 }
 
 impl Reader {
-    /// Connects to the cluster. If it does not run, its coordinators run in this process for as long as the reader
-    /// exists, without workers.
+    /// Connects to the cluster. If the cluster is stopped, its coordinators run in this process,
+    /// without workers, until the reader is dropped.
     pub async fn open(global: &Global, access: &Access) -> Result<Self> {
         if !access.is_here() || global.config.is_some() {
             return Ok(Self { client: access.connect().await?, embedded: None });
         }
+
         let dir = cluster_dir(global);
         let begun = Instant::now();
         loop {
-            // The cluster may start or end just now, and others may read, too.
+            // Retry, because the cluster may be starting or stopping, or another reader may hold
+            // the lock.
             let opened = match is_running(&dir) {
                 true => {
                     Access::read(&dir)?.chosen(global)?.connect().await.map(|client| (client, None))
@@ -84,13 +85,14 @@ impl Reader {
         Ok((client, Some(embedded)))
     }
 
-    /// Whether the cluster runs, so that something can change.
+    /// Returns whether the cluster is running, so that its records can still change.
     pub fn is_live(&self) -> bool {
         self.embedded.is_none()
     }
 
-    /// The same as [`Reader::open`] for the cluster that the command line names.
+    /// Opens the cluster that the command line selects. See [`Self::open`].
     pub async fn find(global: &Global) -> Result<Self> {
-        Self::open(global, &Access::find(global)?.0).await
+        let (access, _) = Access::find(global)?;
+        Self::open(global, &access).await
     }
 }

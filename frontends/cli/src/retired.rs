@@ -1,4 +1,5 @@
-//! Tells the user about flags and settings of earlier releases that no longer have an effect.
+//! Warns about retired flags and settings, which earlier releases used but which no longer have an
+//! effect.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use api::document;
 use api::retired::{SETTINGS, Setting};
 
-/// Prints one line for a flag or a setting, even if its file is read several times.
+/// Warns about a retired flag or setting, only once even if its file is read several times.
 pub fn warn(name: &str, why: &str) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
@@ -15,8 +16,8 @@ pub fn warn(name: &str, why: &str) {
     }
 }
 
-/// Warns about such settings in a file and in the values of `--set`. Mistakes in them are reported
-/// where they are loaded.
+/// Warns about retired settings in a file and in the `--set` values. Errors are ignored here, and
+/// reported by the code that loads the settings.
 pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
     let text = file.and_then(|path| document::read_text(path).ok()).unwrap_or_default();
     let mut table: toml::Table = text.parse().unwrap_or_default();

@@ -11,7 +11,7 @@ pub const EXIT_INTERRUPTED: i32 = 130;
 /// Signals that stay ignored if they were ignored at the start. `nohup` starts programs that way.
 const IGNORABLE: [SignalKind; 2] = [SignalKind::hangup(), SignalKind::quit()];
 
-/// The signals that ask this process to stop.
+/// A listener for the signals that ask this process to stop.
 pub struct Signals {
     all: Vec<(SignalKind, Signal)>,
 }
@@ -34,8 +34,9 @@ impl Signals {
         }
     }
 
-    /// Waits for the next signal. SIGHUP counts only as the first: when a terminal closes, both the kernel and the shell
-    /// send it, and a second signal would end this process before its jobs have saved.
+    /// Waits for the next signal. SIGHUP counts only as the first signal. When a terminal closes,
+    /// both the kernel and the shell send it, and a second signal would end this process before its
+    /// jobs have saved.
     pub async fn wait(&mut self) {
         std::future::poll_fn(|context| {
             let has_come = |(_, signal): &mut (_, Signal)| signal.poll_recv(context).is_ready();
@@ -49,7 +50,7 @@ impl Signals {
     }
 }
 
-/// The mask of ignored signals in a /proc/PID/status.
+/// Parses the mask of ignored signals from the content of /proc/PID/status.
 fn ignored(status: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
@@ -66,7 +67,7 @@ mod tests {
 
     #[test]
     fn ignored_signals_are_read_from_the_mask() {
-        // As `nohup` sets it.
+        // This is the mask that `nohup` sets.
         let mask = ignored("SigBlk:\t0000000000000000\nSigIgn:\t0000000000000001\n");
         assert!(is_in(mask, SignalKind::hangup()) && !is_in(mask, SignalKind::quit()));
         assert!(!is_in(ignored(""), SignalKind::hangup()));

@@ -1,4 +1,5 @@
-//! The handlers of the leader's tasks that need a front, the client or the algorithms. The coordinator has the others.
+//! Handlers for the leader's background tasks that need a frontend, the client or the algorithms.
+//! The coordinator crate has the other handlers.
 
 mod analysis;
 pub mod combine;
@@ -16,7 +17,7 @@ use coordinator_core::kinds::backup::BACK_UP;
 use coordinator_core::kinds::child::PREPARE;
 use coordinator_core::kinds::model::{COMBINE, IMPORT, IMPORT_LOGGED};
 use coordinator_core::kinds::pipeline::{CHECK_JOB, DESCRIBE};
-use coordinator_core::kinds::publish::{PUBLISH, STORE_WAIT_PREFIX};
+use coordinator_core::kinds::publish::PUBLISH;
 use coordinator_core::kinds::recommendation::SEND_LOAD;
 use coordinator_core::kinds::{alarm, tuning};
 use sagemaker::ApiOptions;
@@ -25,7 +26,7 @@ use store::confined::Confinement;
 use store::{Store, StoreError};
 use worker::offload::Order;
 
-/// Adds those that run in the coordinator's process.
+/// Registers the light handlers, which run inside the coordinator's process.
 pub fn add_light(handlers: &mut TaskHandlers, options: &ApiOptions, client: &ClusterClient) {
     handlers.add(
         &BACK_UP,
@@ -43,11 +44,13 @@ pub fn add_light(handlers: &mut TaskHandlers, options: &ApiOptions, client: &Clu
     handlers.add(&DESCRIBE, options, sagemaker::describe_step);
 }
 
-/// Runs the task of `cluster leader-task`.
+/// Runs a heavy task in its own `cluster leader-task` process.
 pub async fn run_heavy(Order { task, host, scratch }: Order) -> Result<Value, TaskError> {
     let (mut handlers, options) = (TaskHandlers::default(), crate::api_options::of(host));
-    // Publications of one workload must find each other's folders.
+    // Publishing keeps the shared staging folder, because one workload's publications must find
+    // each other's files.
     handlers.add(&PUBLISH, &options, publish);
+
     let options = ApiOptions { staging: scratch, ..options };
     handlers.add(&IMPORT, &options, sagemaker::import_model);
     handlers.add(&IMPORT_LOGGED, &options, async |options: ApiOptions, input| {
@@ -61,25 +64,31 @@ pub async fn run_heavy(Order { task, host, scratch }: Order) -> Result<Value, Ta
     handlers.add(&SEND_LOAD, &options, async |options, test| {
         load::test(options, test).await.map_err(TaskError::lasting)
     });
+
     let confinement = task.reach.map(|reach| Confinement { reach, store: task.store, rule: None });
     handlers.run(&task.work, task.input, confinement).await
 }
 
 async fn publish(options: ApiOptions, publication: Publication) -> Result<(), TaskError> {
     for output in &publication.outputs {
-        // This creates the cluster's own bucket, which a user with a key may be the first to name.
+        // This creates the cluster's own bucket, in case a user with an API key is the first to use
+        // it.
         store::buckets::folder_of(&output.uri, &options.store);
     }
+
     store::publish(&options.store, &options.staging, &publication).await.map_err(|error| {
+        if error.is_retryable() {
+            return TaskError::store_unavailable(error);
+        }
+
         // The disk of this host can be full, for example.
-        let is_temporary = error.is_retryable() || matches!(error, StoreError::Host { .. });
-        let prefix = if error.is_retryable() { STORE_WAIT_PREFIX } else { "" };
-        TaskError { message: format!("{prefix}{error}"), is_temporary }
+        let is_temporary = matches!(error, StoreError::Host { .. });
+        TaskError { message: error.to_string(), is_temporary, code: None }
     })
 }
 
-/// Checks a job against the schema of its algorithm. The coordinator does not know the algorithms,
-/// so it gets this function.
+/// Checks a job against its algorithm's schema. The coordinator does not know the algorithms, so it
+/// takes this function as a callback.
 pub fn validate_job(spec: &JobSpec) -> Result<(), String> {
     let schema = algorithms::algorithm(&spec.algorithm).map_err(|e| e.to_string())?.schema();
     spec.clone().resolve(&schema).map_err(|e| e.to_string())

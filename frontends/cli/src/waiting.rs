@@ -25,12 +25,12 @@ const LOOK_BACK_MS: u64 = 10_000;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The prefix of the lines that Cohort itself writes into a task's log.
 const NOTE_PREFIX: &str = "cluster: ";
-/// The words with which these lines announce slow steps.
+/// A regular expression for the words that announce a slow step in those lines.
 const SLOW_STEPS: &str = "installing|adding|building|getting|unpacking|download|waiting";
 /// The kinds that own workloads, and can themselves belong to a pipeline run or a monitor.
 const NESTED_KINDS: [&str; 3] = [Analysis::NAME, Transform::NAME, Tuning::NAME];
 
-/// Awaits `work`, and prints "waiting for WHAT" if it takes a while.
+/// Awaits `work`, and prints "waiting for DESCRIPTION" if it takes a while.
 pub async fn announce<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut work = Box::pin(work);
     if let Ok(result) = tokio::time::timeout(QUIET_TIME, &mut work).await {

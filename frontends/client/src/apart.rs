@@ -1,6 +1,8 @@
-//! Work that a trial or a scheduled run submits. What that run has written to its working folder is not there yet for
-//! others, so the work would read the former version of a file. It gets a copy of such data. For any other use, the worker
-//! first publishes the run's changes in the user's folder.
+//! Lets a search trial or a scheduled run submit work that reads files which the run has written.
+//!
+//! Such a run has an isolated view of its working folder, so submitted work would otherwise read
+//! the previous version of a file. Input data is copied for the work. For any other use of a file,
+//! the worker first publishes the run's changes to the user's folder.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,46 +17,48 @@ use api::spec::Spec;
 use api::spec::transform::KIND_TRANSFORM;
 use serde_json::Value;
 
-/// More data are not copied.
+/// Larger data is published instead of copied.
 const COPIED_BYTES_MAX: u64 = 1 << 30;
-/// Members that name nothing that the work reads.
+/// JSON fields that never name an input.
 const NO_INPUTS: [&str; 4] = ["folder", "origin", "output", "outputs"];
-/// Members with addresses to which the program may as well write. What it wrote to a copy would be lost.
+/// JSON fields with URIs that the program might also write to. Writes to a copy would be lost.
 const UNKNOWN_USE: [&str; 4] = ["argv", "environment", "hyperparameters", "shell"];
 /// How long the worker may take to copy a run's files.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3600);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The working folder of the run to which this process belongs.
+/// The isolated working folder of the run that this process belongs to.
 #[derive(Clone, Debug)]
 pub(crate) struct Apart {
     own: PathBuf,
     folder: PathBuf,
-    /// Has what the run has written, by the same relative paths.
+    /// Holds the files that the run has written, at the same relative paths as in `user_folder`.
     written: PathBuf,
     copies: PathBuf,
 }
 
 impl Apart {
-    /// `own`: the run's folder in the cluster.
+    /// Reads the layout from `run_dir`, the run's folder within the cluster's folder.
     pub(crate) fn at(own: &Path) -> Option<Self> {
         let link = |name: &str| fs::read_link(own.join(name)).ok();
         let (folder, copies) = (link(APART_FOLDER)?, link(APART_COPIES)?);
         Some(Self { own: own.to_owned(), folder, written: own.join(APART_WRITTEN), copies })
     }
 
-    /// The command with the addresses of copies. `None`: it starts no work now.
+    /// Makes the run's files available to the work that `command` starts. Returns the command with
+    /// its input URIs pointing to copies, or `None` if it needs no change.
     pub(crate) fn adapt(&self, command: &Command) -> io::Result<Option<Command>> {
         let may_copy = match command {
             Command::Submit { spec, .. } => !matches!(spec, Spec::Replicas(_)),
             Command::Apply(apply) => match apply.kind.as_str() {
                 "analysis" | "tuning" | KIND_TRANSFORM => true,
-                // They outlive a copy.
+                // Monitors and pipelines would outlive a copy.
                 "monitor" | "pipeline" => false,
                 _ => return Ok(None),
             },
             _ => return Ok(None),
         };
+
         let mut json = serde_json::to_value(command)?;
         let former = json.clone();
         let mut needed = Vec::new();
@@ -65,7 +69,8 @@ impl Apart {
         Ok((json != former).then(|| serde_json::from_value(json)).transpose()?)
     }
 
-    /// Publishes the run's changes. Fails if the work would get another run's version of a `needed` path.
+    /// Publishes the run's changes. Fails if the work would get another run's version of one of
+    /// `paths_to_publish`.
     fn publish(&self, needed: &[PathBuf]) -> io::Result<()> {
         for withheld in ask_worker(&self.own, SYNC_PUBLISH)? {
             let file = self.folder.join(withheld);
@@ -82,7 +87,8 @@ impl Apart {
         Ok(())
     }
 
-    /// Adds the paths that the work reads in the user's folder itself to `needed`.
+    /// Redirects the URIs in `value` to copies where possible. Adds the paths that the work reads
+    /// directly from the user's folder to `paths_to_publish`.
     fn adapt_value(
         &self,
         value: &mut Value,
@@ -105,13 +111,13 @@ impl Apart {
                 all.iter_mut().try_for_each(|it| self.adapt_value(it, may_copy, needed))
             }
             Value::Object(members) => {
-                // A command that is sent along with its folder has the run's files.
+                // A command that is uploaded with its folder already has the run's files.
                 let is_sent = members.get("source").is_some_and(|it| !it.is_null());
                 let folder = members.get("folder").and_then(Value::as_str).filter(|_| !is_sent);
-                // Nor does one that runs in the run's own copy of the folder need them published.
+                // So does a command that runs in the run's own copy of the folder.
                 if let Some(folder) = folder.map(Path::new).filter(|it| !it.starts_with(&self.own))
                 {
-                    // A program can open any file, also one that its arguments do not name.
+                    // A program can open any file, even one that its arguments do not name.
                     needed.push(self.folder.clone());
                     let words = members.get("argv").and_then(Value::as_array).into_iter().flatten();
                     let words = words.filter_map(Value::as_str).flat_map(|it| it.split(['=', ' ']));
@@ -129,7 +135,7 @@ impl Apart {
         }
     }
 
-    /// The path without links, if the run has written something at or below it.
+    /// Returns the canonical path if the run has written something at or below it.
     fn changed(&self, path: &Path) -> Option<PathBuf> {
         let path = path.canonicalize().ok()?;
         let own = self.written.join(path.strip_prefix(&self.folder).ok()?);
@@ -137,7 +143,8 @@ impl Apart {
         (own.exists() && !is_empty).then_some(path)
     }
 
-    /// `None`: it is too large for a copy.
+    /// Copies `path` and returns the copy's location, or `None` if it is too large or contains the
+    /// copies folder.
     fn copy(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         fs::create_dir_all(&self.copies)?;
         let folder = tempfile::Builder::new().prefix("submitted-").tempdir_in(&self.copies)?;
@@ -146,6 +153,7 @@ impl Apart {
         if self.copies.starts_with(path) || !copy_within(path, &to, &mut room)? {
             return Ok(None);
         }
+
         let _ = folder.keep();
         eprintln!(
             "note: this run has written `{}`, so the job reads a copy, which is kept for a week as `{}`",
@@ -156,8 +164,8 @@ impl Apart {
     }
 }
 
-/// In a trial or scheduled run that has started jobs: shows it what they have written to its working folder. It blocks,
-/// and prints a warning if it fails.
+/// Lets a trial or scheduled run see what the jobs it started have written to its working folder.
+/// Blocks until done, and prints a warning on failure.
 pub fn refresh_working_folder() {
     if let Some(own) = std::env::var_os(APART_VARIABLE).map(PathBuf::from)
         && own.join(APART_PUBLISHED).exists()
@@ -167,12 +175,13 @@ pub fn refresh_working_folder() {
     }
 }
 
-/// Sends a request as [`APART_REQUESTS`] describes, and waits for the answer.
+/// Sends a request to the worker as [`APART_REQUESTS`] describes, and waits for the response.
 fn ask_worker(own: &Path, action: &str) -> io::Result<Vec<String>> {
     let ask = || -> io::Result<Vec<String>> {
         let suffix = format!(".{action}");
         let request =
             tempfile::Builder::new().suffix(&suffix).tempfile_in(own.join(APART_REQUESTS))?;
+
         let deadline = Instant::now() + SYNC_TIMEOUT;
         while request.path().exists() {
             if Instant::now() > deadline {
@@ -180,9 +189,11 @@ fn ask_worker(own: &Path, action: &str) -> io::Result<Vec<String>> {
             }
             thread::sleep(SYNC_POLL_INTERVAL);
         }
+
         let answer: Result<Vec<String>, String> = serde_json::from_reader(request.as_file())?;
         answer.map_err(io::Error::other)
     };
+
     ask().map_err(|error| {
         io::Error::other(format!(
             "cannot share this run's working folder with its jobs: {error}; give its search, schedule or trigger \
@@ -191,7 +202,8 @@ fn ask_worker(own: &Path, action: &str) -> io::Result<Vec<String>> {
     })
 }
 
-/// Copies a file or folder, and follows links. Returns whether there was enough `room`.
+/// Copies a file or folder, following links. Returns `false` if it does not fit in
+/// `remaining_bytes`.
 fn copy_within(from: &Path, to: &Path, room: &mut u64) -> io::Result<bool> {
     let found = from.metadata()?;
     let Some(left) = room.checked_sub(found.len()) else { return Ok(false) };
@@ -199,6 +211,7 @@ fn copy_within(from: &Path, to: &Path, room: &mut u64) -> io::Result<bool> {
     if !found.is_dir() {
         return fs::copy(from, to).map(|_| true);
     }
+
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();

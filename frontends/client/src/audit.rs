@@ -7,8 +7,8 @@ use crate::client::ClusterClient;
 use crate::error::Result;
 
 impl ClusterClient {
-    /// The newest entries that match, and what is wrong with those that were read. Without a search, the whole log is
-    /// checked.
+    /// Returns the newest matching entries, and any integrity problems in the entries that were
+    /// read. Without a search, the whole log is verified.
     ///
     /// # Errors
     /// `Denied` unless the caller is an administrator.
@@ -22,6 +22,7 @@ impl ClusterClient {
             all.problems.extend(page.problems);
             all.next = page.next;
         }
+
         all.entries.truncate(limit);
         Ok(all)
     }

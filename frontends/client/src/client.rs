@@ -1,4 +1,5 @@
-//! The client: one method for each command, each a thin wrapper around [`ClusterClient::execute`].
+//! [`ClusterClient`] and its basic methods, most of which are thin wrappers around
+//! [`ClusterClient::execute`].
 
 use std::sync::{Arc, Mutex};
 
@@ -32,15 +33,15 @@ use crate::stream::{EventStream, LineStream, follow_events, follow_lines};
 /// Bytes of a request id. 128 random bits do not collide.
 const REQUEST_ID_BYTES: usize = 16;
 
-/// A client of a cluster; cheap to clone.
+/// A cluster client, which is cheap to clone.
 #[derive(Clone)]
 pub struct ClusterClient {
     pub(crate) coordinators: Coordinators,
     pub(crate) outbox: Arc<Mutex<Outbox>>,
     apart: Option<Arc<Apart>>,
-    /// Whether it prints the notices of the leader.
+    /// Whether to print the leader's notices.
     prints_notices: bool,
-    /// That of all its commands; absent: each gets a new one.
+    /// The request id for all commands, or `None` to generate a new one for each.
     request_id: Option<String>,
 }
 
@@ -52,17 +53,18 @@ impl std::fmt::Debug for ClusterClient {
 }
 
 impl ClusterClient {
-    /// Contacts a cluster through the first of `addresses` that answers.
+    /// Connects to a cluster through the first of `addresses` that responds.
     ///
     /// # Errors
-    /// `Unreachable` when none answers; `Denied` when the token is refused.
+    /// `Unreachable` if none responds; `Denied` if the token is refused.
     pub async fn connect(addresses: &[Address], tls: &TlsSection, token: Secret) -> Result<Self> {
         let client = Self::new(addresses, tls, &token)?;
         client.coordinators.learn().await?;
         Ok(client)
     }
 
-    /// A client that connects when it is first used. `token` may be a key. Must be called inside a tokio runtime.
+    /// Creates a client that connects on first use. `token` may be an API key. Must be called
+    /// inside a tokio runtime.
     ///
     /// # Errors
     /// If the addresses, the certificates or the token cannot be used.
@@ -70,7 +72,8 @@ impl ClusterClient {
         Self::with_keys(addresses, tls, &store::SigningKeys::of_token(token.clone()))
     }
 
-    /// The same inside a coordinator. It follows a renewal of the token.
+    /// Like [`ClusterClient::new`], for use inside a coordinator. The client picks up a renewed
+    /// token from `keys`.
     ///
     /// # Errors
     /// See [`ClusterClient::new`].
@@ -87,13 +90,14 @@ impl ClusterClient {
             prints_notices: false,
             request_id: None,
         };
+
         Ok(client.as_caller(match store::Credential::parse(keys.token().reveal()) {
             Some(key) => key.caller(),
             None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
         }))
     }
 
-    /// Sends a command to the leader. `T` is the type of its answer.
+    /// Sends a command to the leader, and deserializes the response as `T`.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -102,7 +106,8 @@ impl ClusterClient {
             .map_err(|error| ClientError::Protocol(error.to_string()))
     }
 
-    /// Not generic and boxed, so that it is compiled once, not for each answer and each crate.
+    /// Sends a command and returns the raw JSON. Boxed and not generic, so that it is compiled once
+    /// rather than for each response type and crate.
     #[inline(never)]
     fn send<'a>(&'a self, command: &'a Command) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
@@ -116,6 +121,7 @@ impl ClusterClient {
                 command_json,
                 user: Some(self.caller().user.clone()),
             };
+
             let ask = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
             let reply: pb::ExecuteReply = self.coordinators.call(request, ask).await?;
             if self.prints_notices {
@@ -138,7 +144,7 @@ impl ClusterClient {
         self.change(&Command::Submit { owner: String::new(), spec: spec.clone().into() }).await
     }
 
-    /// One job, endpoint or command.
+    /// Returns one job, endpoint or command.
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
@@ -146,7 +152,7 @@ impl ClusterClient {
         Ok(self.get(kind, name).await?.1)
     }
 
-    /// All jobs, each with the version of its record.
+    /// Returns all jobs, each with its record version.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -154,7 +160,7 @@ impl ClusterClient {
         self.list(KIND_JOB, "").await
     }
 
-    /// One job, and the version of its record.
+    /// Returns one job and its record version.
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
@@ -162,7 +168,7 @@ impl ClusterClient {
         self.get(KIND_JOB, name.as_ref()).await
     }
 
-    /// The workload of one variant of an endpoint.
+    /// Returns the workload that runs one endpoint variant's replicas.
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
@@ -170,7 +176,7 @@ impl ClusterClient {
         Ok(self.get(KIND_REPLICAS, name.as_ref()).await?.1)
     }
 
-    /// The versions of all models, or of one, sorted by name and version.
+    /// Returns the versions of one model or of all models, sorted by name and version.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -178,7 +184,7 @@ impl ClusterClient {
         let filter = name.map(|name| Condition::new("name", Operator::Equal, name.as_str()));
         let mut all: Vec<RecordOf<Model>> =
             self.records(KIND_MODEL, Vec::from_iter(filter)).await?;
-        // A filter compares names such as `1` and `01` as numbers.
+        // Filter again, because the query treats names such as `1` and `01` as equal numbers.
         all.retain(|one| {
             name.is_none_or(|name| coordinator_core::full_name::same(&one.name, name))
         });
@@ -186,7 +192,7 @@ impl ClusterClient {
         Ok(all)
     }
 
-    /// The committed checkpoints of a job in step order, each with the version of its record.
+    /// Returns a job's committed checkpoints in step order, each with its record version.
     ///
     /// # Errors
     /// See [`ClientError`]. A job that does not exist has no checkpoints.
@@ -203,7 +209,8 @@ impl ClusterClient {
         self.change(&Command::Stop { kind: kind.to_owned(), name: name.to_owned() }).await
     }
 
-    /// Resumes a job or command that has ended. One that has succeeded needs `spec`, the changed job.
+    /// Resumes a job or command that has ended. Resuming a successful job requires a changed
+    /// `spec`.
     ///
     /// # Errors
     /// `NotFound`, or `Conflict` if it still runs, or has succeeded and `spec` is missing.
@@ -229,8 +236,8 @@ impl ClusterClient {
         .await
     }
 
-    /// Records files in the store as the next version of a model. `algorithm` is empty if the model has
-    /// a program of its own. If a version has the same files, the answer is its record.
+    /// Registers files in the store as a model's next version. `algorithm` is empty if the model
+    /// has its own program. If a version already has the same files, that version is returned.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -244,7 +251,7 @@ impl ClusterClient {
         self.change(&Command::Register { name, algorithm, fact }).await
     }
 
-    /// The workers that the leader knows.
+    /// Returns the workers that the leader knows.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -252,7 +259,7 @@ impl ClusterClient {
         self.execute(&Command::Workers).await
     }
 
-    /// The workers, with those that are lost or have left.
+    /// Returns the workers, including those that are lost or have left.
     ///
     /// # Errors
     /// `Invalid` if the leader has an earlier release.
@@ -260,7 +267,7 @@ impl ClusterClient {
         self.execute(&Command::AllWorkers).await
     }
 
-    /// What waits and why, and what the projects use.
+    /// Returns the waiting workloads with their reasons, and each project's resource usage.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -285,10 +292,10 @@ impl ClusterClient {
         self.execute(&Command::Undrain { worker: worker.clone() }).await
     }
 
-    /// All coordinators of the cluster, and whether they are a majority.
+    /// Returns the state of all coordinators, and whether they form a majority.
     ///
     /// # Errors
-    /// `Unreachable` when none answers.
+    /// `Unreachable` if none responds.
     pub async fn status(&self) -> Result<ClusterStatus> {
         let request = pb::StatusRequest { ask_members: true, ask_hosts: false };
         let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
@@ -296,9 +303,9 @@ impl ClusterClient {
         Ok(ClusterStatus::of(&replies))
     }
 
-    /// The log lines of a job, an endpoint or a command, oldest first; with `follow` also new ones
-    /// until it ends. If the leader is lost, the stream continues with the next one and repeats no
-    /// line.
+    /// Streams the log lines of a job, an endpoint or a command, oldest first. With `follow`, new
+    /// lines are streamed until it ends. If the leader is lost, the stream continues with the next
+    /// leader without repeating lines.
     ///
     /// # Errors
     /// `NotFound`. A later error is the last item of the stream.
@@ -312,7 +319,7 @@ impl ClusterClient {
         self.read_logs(pb::LogsRequest { job, rank, follow, ..Default::default() }).await
     }
 
-    /// The lines that a request selects, and the gaps that may hide such lines.
+    /// Streams the lines that `request` selects, and any gaps that may hide such lines.
     ///
     /// # Errors
     /// As for [`logs`](Self::logs), and `Invalid`.
@@ -321,7 +328,8 @@ impl ClusterClient {
         follow_lines(self.coordinators.clone(), request, false).await
     }
 
-    /// The newest `count` lines that a request selects, and where they begin in each process that has earlier ones.
+    /// Streams the newest `count` lines that `request` selects. Also returns their start position
+    /// in each process that has earlier lines.
     ///
     /// # Errors
     /// As for [`read_logs`](Self::read_logs).
@@ -337,9 +345,9 @@ impl ClusterClient {
         Ok((first.unwrap_or_default().starts, lines))
     }
 
-    /// The events of a job: its status, the recent events, and then new ones until the status with
-    /// which it ends. If the leader is lost, the stream continues with the next one and repeats no
-    /// event.
+    /// Streams a job's events: its status, the recent events, and then new ones up to its final
+    /// status. If the leader is lost, the stream continues with the next leader without repeating
+    /// events.
     ///
     /// # Errors
     /// `NotFound`. A later error is the last item of the stream.
@@ -348,8 +356,8 @@ impl ClusterClient {
         follow_events(self.coordinators.clone(), request).await
     }
 
-    /// The flight logs of a job's ranks and their diagnosis. With `stacks` also the present stacks
-    /// of their threads.
+    /// Returns the flight recorder logs of a job's ranks, with a diagnosis. With `stacks`, also
+    /// returns their current thread stacks.
     ///
     /// # Errors
     /// `NotFound`, or `Conflict` if the job has not run or has no flight log.
@@ -363,32 +371,34 @@ impl ClusterClient {
         self.execute(&Command::Flight { job: job.as_ref().to_owned(), generation, stacks }).await
     }
 
-    /// The very workload that a name means now: a stream that reconnects must not go on with a later one
-    /// of the same name.
+    /// Resolves a workload name to `@ID`, so that a reconnecting stream does not switch to a later
+    /// workload with the same name.
     async fn id_of(&self, name: &str) -> Result<String> {
         let (_, found) = self.get::<Workload<IgnoredAny>>(KIND_WORKLOAD, name).await?;
         Ok(format!("@{}", found.id))
     }
 
-    /// The same client in a run whose new files the cluster does not see yet. `own`: the value of `COHORT_APART`.
+    /// Configures the client for a run whose new files the cluster cannot see yet. `run_dir` is the
+    /// value of `COHORT_APART`.
     #[must_use]
     pub fn in_run(self, own: &std::path::Path) -> Self {
         Self { apart: Apart::at(own).map(Arc::new), ..self }
     }
 
-    /// The same client that prints the notices of the leader, such as that work names an unknown bucket of AWS.
+    /// Makes the client print the leader's notices, such as a warning about an unknown AWS bucket.
     #[must_use]
     pub fn printing_notices(self) -> Self {
         Self { prints_notices: true, ..self }
     }
 
-    /// The same client for one change. The leader carries it out once for this id, and answers a repetition as the first.
+    /// Makes a single change idempotent. The leader applies it once for this id, and returns the
+    /// original response to any repeat.
     #[must_use]
     pub fn with_request_id(self, id: String) -> Self {
         Self { request_id: Some(id), ..self }
     }
 
-    /// The record that a command has changed.
+    /// Executes a command that changes a record, and returns the changed record.
     pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         let adapted = self.apart.as_ref().map_or(Ok(None), |apart| apart.adapt(command));
         let adapted = adapted.map_err(|error| ClientError::Invalid(error.to_string()))?;
@@ -405,7 +415,7 @@ impl ClusterClient {
         Ok(listed.into_iter().map(|found| (found.version, found.record)).collect())
     }
 
-    /// One record of any kind by its name or id, and its version.
+    /// Returns a record of any kind by name or id, with its version.
     ///
     /// # Errors
     /// `NotFound`.

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader};
 
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
+use api::protocol::row_error::RowError;
 use api::random::random_hex;
 use coordinator_core::kinds::feature_group::{
     Backlog, Flushed, Found, Ids, Request, Target, WRITES_BYTES_MAX, Writes, Written,
@@ -13,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::client::ClusterClient;
-use crate::error::{ClientError, Result};
+use crate::error::{ClientError, Result, is_retryable};
 
 /// Most records in one request of a load.
 const BATCH_RECORDS: usize = 20_000;
@@ -27,6 +28,21 @@ pub struct Batch {
     pub rows: Vec<u64>,
     /// Objects of JSON, with commas between them.
     records: Vec<u8>,
+}
+
+/// Why a batch was not written.
+#[derive(Debug)]
+pub struct BatchError {
+    /// The error of the whole request.
+    pub error: ClientError,
+    /// The refused row, if the error is about one row.
+    pub row_error: Option<RowError>,
+}
+
+impl From<ClientError> for BatchError {
+    fn from(error: ClientError) -> Self {
+        Self { error, row_error: None }
+    }
 }
 
 /// Cuts a file whose lines are `[ROW,RECORD]` into batches, without parsing the records.
@@ -91,16 +107,21 @@ impl ClusterClient {
         batch: &Batch,
         only: Option<Target>,
         check_only: bool,
-    ) -> Result<Written> {
+    ) -> Result<Written, BatchError> {
         if batch.records.len() > BATCH_BYTES {
-            let text = format!("row 1: the record has {} bytes", batch.records.len());
-            return Err(ClientError::Invalid(text + ", more than fit into a request"));
+            let problem = format!(
+                "the record has {} bytes, more than fit into a request",
+                batch.records.len()
+            );
+            let row_error = RowError { row: 1, problem };
+            let error = ClientError::Invalid(row_error.to_string());
+            return Err(BatchError { error, row_error: Some(row_error) });
         }
-        let (only, key) = (json!(only), random_hex::<16>()?);
+        let (only, key) = (json!(only), random_hex::<16>().map_err(ClientError::from)?);
         let start = format!(
             r#"{{"write":{{"only":{only},"check_only":{check_only},"key":"{key}","first_row":1,"put":["#
         );
-        self.send_features(group, [start.as_bytes(), &batch.records, b"]}}"].concat()).await
+        self.send_batch(group, [start.as_bytes(), &batch.records, b"]}}"].concat()).await
     }
 
     /// The newest record of each id, with these features, or with all if none is named.
@@ -147,16 +168,37 @@ impl ClusterClient {
     }
 
     async fn send_features<T: DeserializeOwned>(&self, group: &str, json: Vec<u8>) -> Result<T> {
+        self.send_batch(group, json).await.map_err(|failure| failure.error)
+    }
+
+    /// Sends a request, and keeps the row that a refusal names.
+    async fn send_batch<T: DeserializeOwned>(
+        &self,
+        group: &str,
+        json: Vec<u8>,
+    ) -> Result<T, BatchError> {
         if json.len() > WRITES_BYTES_MAX {
             return Err(ClientError::Invalid(format!(
                 "the request has {} bytes: expected at most {WRITES_BYTES_MAX}; send fewer records at once",
-                json.len()
-            )));
+                json.len())).into());
         }
-        let ask = async |mut rpc: Rpc<_>, request| rpc.features(request).await;
+
+        // A refused row is a final response, so it passes the retry loop as a value.
+        let ask = async |mut rpc: Rpc<_>, request| match rpc.features(request).await {
+            Ok(response) => Ok(response.map(Ok)),
+            Err(status) if is_retryable(&status) || RowError::from_status(&status).is_none() => {
+                Err(status)
+            }
+            Err(status) => Ok(tonic::Response::new(Err(status))),
+        };
         let request = pb::FeaturesRequest { group: group.to_owned(), json };
         let reply = self.coordinators.call(request, ask).await?;
-        serde_json::from_slice(&reply.json).map_err(|e| ClientError::Protocol(e.to_string()))
+
+        let reply = reply.map_err(|status| BatchError {
+            error: ClientError::new(&[], &status),
+            row_error: RowError::from_status(&status),
+        })?;
+        serde_json::from_slice(&reply.json).map_err(|e| ClientError::Protocol(e.to_string()).into())
     }
 }
 

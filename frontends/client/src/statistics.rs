@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{AnyRecord, KIND_JOB};
 use api::spec::command::KIND_COMMAND;
-use coordinator_core::kinds::alarm::{Datapoint, Metric, Owner, Reading};
+use coordinator_core::kinds::alarm::{Datapoint, Metric, MetricError, Owner, Reading};
 use history::curves::{Curve, Detail, Run, Selection, matches};
 
 pub use self::periods::{Period, Periods};
@@ -33,7 +33,7 @@ type Reports<'a> = BTreeMap<(u32, u32, u64), BTreeMap<&'a str, f64>>;
 impl ClusterClient {
     /// Adds the samples of a metric. One that does not exist has none, as at AWS.
     pub async fn read_metric(&self, metric: &Metric, to: &mut Periods) -> Result<()> {
-        metric.check().map_err(ClientError::Invalid)?;
+        metric.check().map_err(|error| ClientError::Invalid(error.to_string()))?;
         let (name, owner) = (metric.name.as_str(), metric.owner());
         to.unit = unit(metric).to_owned();
         if owner != Owner::User && metric.unit.as_ref().is_some_and(|unit| *unit != to.unit) {
@@ -140,15 +140,14 @@ pub fn of_endpoints() -> impl Iterator<Item = (&'static str, &'static str)> {
 ///
 /// # Errors
 /// A message for the user.
-pub fn check_followed(metric: &Metric) -> Result<(), String> {
+pub fn check_followed(metric: &Metric) -> Result<(), FollowedMetricError> {
     metric.check()?;
     let names = Vec::from_iter(of_endpoints().map(|(_, name)| name));
     match matches!(metric.owner(), Owner::Endpoint(_)) && !names.contains(&metric.name.as_str()) {
-        true => Err(format!(
-            "endpoints have no metric `{}` here: expected one of {}",
-            metric.name,
-            names.join(", ")
-        )),
+        true => Err(FollowedMetricError::UnknownEndpointMetric {
+            name: metric.name.clone(),
+            known: names,
+        }),
         false => Ok(()),
     }
 }
@@ -183,3 +182,21 @@ fn reports(run: &Run, is_wanted: impl Fn(&str) -> bool) -> Reports<'_> {
     }
     reports
 }
+
+/// An alarm or scaling policy cannot follow a metric.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum FollowedMetricError {
+    /// The metric is malformed.
+    #[error(transparent)]
+    Invalid(#[from] MetricError),
+    /// Endpoints report no metric of this name.
+    #[error("endpoints have no metric `{name}` here: expected one of {}", known.join(", "))]
+    UnknownEndpointMetric {
+        /// The requested name.
+        name: String,
+        /// The metrics that endpoints report.
+        known: Vec<&'static str>,
+    },
+}
+
+api::error_into_message!(FollowedMetricError);

@@ -1,5 +1,6 @@
-//! Why records wait: the reasons of the queue, also for the searches, monitors and other records that own what is queued.
-//! They are not recorded, because they change with every start of another workload.
+//! Looks up why records are waiting: queued workloads, and the searches, monitors and other records
+//! that own them. These reasons are not stored, because they change whenever another workload
+//! starts.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +14,62 @@ use crate::client::ClusterClient;
 use crate::entry::Entry;
 use crate::error::{Optional, Result};
 
-/// The reasons, by the kinds and ids of the records.
+/// The reason why each waiting record waits, keyed by record kind and id.
 #[derive(Debug, Default)]
-pub struct Waits(BTreeMap<(String, String), String>);
+pub struct Waits(BTreeMap<(String, String), Wait>);
 
-/// What comes before the reason of a workload, and before that of a record that owns one.
+/// Why one record waits.
+#[derive(Debug)]
+enum Wait {
+    /// The record is in the queue, for this reason.
+    Queued(String),
+    /// The record owns a workload that is in the queue, for this reason.
+    OwnsQueued(String),
+}
+
+impl Wait {
+    fn queue_reason(&self) -> &str {
+        let (Self::Queued(reason) | Self::OwnsQueued(reason)) = self;
+        reason
+    }
+
+    fn message(&self) -> String {
+        match self {
+            Self::Queued(reason) => format!("{QUEUED}{reason}"),
+            Self::OwnsQueued(reason) => format!("{OWNS_QUEUED}{reason}"),
+        }
+    }
+}
+
+/// The prefix of a queued workload's reason.
 const QUEUED: &str = "queued: ";
+/// The prefix of the reason for a record that owns a queued workload.
 const OWNS_QUEUED: &str = "it has work in the queue: ";
 
 impl Waits {
     /// Why a record waits, or the first in the queue of those that it owns.
-    pub fn of(&self, kind: &str, id: &str) -> Option<&str> {
-        self.0.get(&(kind.to_owned(), id.to_owned())).map(String::as_str)
+    pub fn of(&self, kind: &str, id: &str) -> Option<String> {
+        self.find(kind, id).map(Wait::message)
     }
 
-    /// The ids of the records of a kind that wait.
+    fn find(&self, kind: &str, id: &str) -> Option<&Wait> {
+        self.0.get(&(kind.to_owned(), id.to_owned()))
+    }
+
+    /// Returns the ids of the waiting records of one kind.
     pub fn ids(&self, kind: &str) -> impl Iterator<Item = &str> {
         self.0.keys().filter(move |(own, _)| own == kind).map(|(_, id)| id.as_str())
     }
 
-    /// The reason to show for a record, in place of the one that is `recorded` in its status.
+    /// Returns the reason to display for a record, in place of the `stored_reason` in its status.
     pub fn reason(&self, kind: &str, id: &str, recorded: &str) -> String {
-        let Some(why) = self.of(kind, id) else { return recorded.to_owned() };
-        match why.strip_prefix(QUEUED) {
-            Some(own) => own.to_owned(),
-            None if recorded.contains(why.trim_start_matches(OWNS_QUEUED)) => recorded.to_owned(),
-            None if recorded.is_empty() => why.to_owned(),
-            None => format!("{recorded}; {why}"),
+        let Some(wait) = self.find(kind, id) else { return recorded.to_owned() };
+
+        match wait {
+            Wait::Queued(reason) => reason.clone(),
+            Wait::OwnsQueued(_) if recorded.is_empty() => wait.message(),
+            Wait::OwnsQueued(reason) if recorded.contains(reason) => recorded.to_owned(),
+            Wait::OwnsQueued(_) => format!("{recorded}; {}", wait.message()),
         }
     }
 
@@ -50,18 +80,19 @@ impl Waits {
         }
     }
 
-    /// The reason as the queue gives it.
+    /// Returns the reason as the queue reports it, without a prefix.
     pub fn bare(&self, kind: &str, id: &str) -> Option<&str> {
-        Some(self.of(kind, id)?.trim_start_matches(QUEUED).trim_start_matches(OWNS_QUEUED))
+        self.find(kind, id).map(Wait::queue_reason)
     }
 
-    /// Gives the steps of a run that wait their reasons. Returns the names of these steps.
+    /// Sets the reason of each waiting step in a pipeline run, and returns the names of those
+    /// steps.
     pub fn explain(&self, run: &mut RunStatus) -> Vec<String> {
         let mut names = Vec::new();
         for (name, step) in &mut run.steps {
             let record = step.record.as_ref().filter(|_| step.state == StepState::Running);
             if let Some(why) = record.and_then(|it| self.of(&it.kind, &it.id)) {
-                why.clone_into(&mut step.reason);
+                step.reason = why;
                 names.push(name.clone());
             }
         }
@@ -70,12 +101,13 @@ impl Waits {
 }
 
 impl ClusterClient {
-    /// Gives those of the entries that wait their reasons, and returns all reasons. If the queue cannot be read, as that of
-    /// a stopped cluster, they keep the recorded ones.
+    /// Sets the reason of each waiting entry, and returns all wait reasons. If the queue cannot be
+    /// read, for example because the cluster is stopped, the entries keep their stored reasons.
     pub async fn explain(&self, entries: &mut [Entry]) -> Waits {
         if entries.iter().all(|entry| entry.row.ended_ms.is_some()) {
             return Waits::default();
         }
+
         let waits = self.waits().await.unwrap_or_default();
         for Entry { kind, envelope, row, .. } in entries {
             row.reason = waits.reason(kind, &envelope.id, &row.reason);
@@ -83,7 +115,7 @@ impl ClusterClient {
         waits
     }
 
-    /// Why the records that the caller may see wait now.
+    /// Returns the current wait reasons of the records that the caller may see.
     ///
     /// # Errors
     /// See [`crate::ClientError`].
@@ -92,6 +124,7 @@ impl ClusterClient {
         if waiting.is_empty() {
             return Ok(Waits::default());
         }
+
         let kinds = api::Spec::KINDS.iter().map(ToString::to_string).collect();
         let filter = vec![Condition::new("state", Operator::Equal, Phase::Queued.to_string())];
         let queued =
@@ -100,11 +133,12 @@ impl ClusterClient {
         for listed in queued {
             parents.insert((listed.kind, listed.record.id), listed.record.parent);
         }
+
         for one in waiting {
             let key = (one.kind, one.id.to_string());
-            // An endpoint that only lacks some of its replicas holds nothing up.
+            // An endpoint that is only missing some replicas does not block anything.
             let Some(mut parent) = parents.remove(&key) else { continue };
-            reasons.insert(key, format!("{QUEUED}{}", one.reason));
+            reasons.insert(key, Wait::Queued(one.reason.clone()));
             while let Some(owner) = parent.take() {
                 let key = (owner.kind, owner.id);
                 if reasons.contains_key(&key) {
@@ -112,9 +146,10 @@ impl ClusterClient {
                 }
                 let found = self.get::<Envelope>(&key.0, &key.1).await.optional()?;
                 parent = found.and_then(|(_, record)| record.parent);
-                reasons.insert(key, format!("{OWNS_QUEUED}{}", one.reason));
+                reasons.insert(key, Wait::OwnsQueued(one.reason.clone()));
             }
         }
+
         Ok(Waits(reasons))
     }
 }

@@ -11,7 +11,7 @@ use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use client::{ClientError, Entry};
 use coordinator_core::kinds;
-use coordinator_core::kinds::endpoint::{Count, Edit, Endpoint};
+use coordinator_core::kinds::endpoint::{Edit, Endpoint};
 use coordinator_core::kinds::model::{self, Approval};
 use coordinator_core::kinds::monitor::Monitor;
 use coordinator_core::kinds::notebook::Notebook;
@@ -19,8 +19,8 @@ use coordinator_core::kinds::team::{self, Key, Project, User};
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::rights::Action;
 use maud::{Markup, html};
+use requests::endpoint::deployment;
 use serde::de::IgnoredAny;
-use serde_json::Value;
 
 use crate::page::{Page, Problem, Result, TEAM_PATH, check_kind};
 use crate::parts::{self, path_of, segment};
@@ -242,13 +242,6 @@ pub(crate) async fn carry_out(
             Page { status, ..question(&entry, &action, &form, Some(&message))? }.into_response()
         }
     })
-}
-
-/// Lets an endpoint serve a model, and keeps its other settings.
-pub(crate) fn deployment(model: String, replicas: Option<Count>, capture: Option<Value>) -> Edit {
-    let serving = capture.map(|it| ("capture".to_owned(), it)).into_iter().collect();
-    let (listen, target_requests, targets, gpus, caution) = Default::default();
-    Edit::Deploy { model, listen, replicas, target_requests, targets, gpus, serving, caution }
 }
 
 async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {

@@ -166,7 +166,8 @@ impl Table {
                             td { input type="checkbox" name="run" value=(row.text("id")) aria-label={ "Tick " (clip(row.text("title"), 80)) }; }
                             (self.name(row))
                             td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state(phase)) }
-                                @if let Some(why) = self.waits.of(row.text("kind"), row.text("id")) { small.why { (parts::sentence(&clip(why.trim_start_matches("queued: "), 300))) } }
+                                @let wait_reason = self.waits.reason(row.text("kind"), row.text("id"), "");
+                                @if !wait_reason.is_empty() { small.why { (parts::sentence(&clip(&wait_reason, 300))) } }
                             }
                             @if self.has_quality { td { (crate::quality::cell(&row.0)) } }
                             @for column in &self.columns { (row.cell(column, titles)) }

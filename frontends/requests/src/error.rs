@@ -46,13 +46,14 @@ macro_rules! from_errors {
     )+};
 }
 
-from_errors!(|error| error.exit_class(); client::ClientError, serve::ServeError);
+from_errors!(|error| error.exit_class(); client::ClientError);
+from_errors!(|_| ExitClass::Corrupt; store::DescriptorError);
 from_errors!(
     |_| ExitClass::Usage;
     api::job::JobError,
     api::ids::NameError,
     algorithms::AlgorithmError,
-    trainer::plan::PlanError
+    planner::PlanError
 );
 
 impl From<store::StoreError> for Error {

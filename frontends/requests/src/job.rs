@@ -7,7 +7,7 @@ use api::job::{Channel, JobError};
 use api::records::ModelRecord;
 use api::schema::Engine;
 use python::Library;
-use serve::DESCRIPTOR_FILE;
+use store::keys::MODEL_DESCRIPTOR;
 use store::{Store, StoreKey};
 
 use crate::error::{Error, Result};
@@ -41,8 +41,9 @@ pub async fn base(record: &ModelRecord, section: &StoreSection, store_uri: &str)
         return Err(Error::usage(text));
     }
     let key = &record.fact.key;
-    let json = Store::open(section, &section.uri)?.get(&format!("{key}/{DESCRIPTOR_FILE}")).await?;
-    Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), serve::read_descriptor(&json)?))
+    let json =
+        Store::open(section, &section.uri)?.get(&format!("{key}/{MODEL_DESCRIPTOR}")).await?;
+    Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), store::parse_descriptor(&json)?))
 }
 
 /// Adds the defaults. `base`: absent if it has none, or if that was found before.
@@ -71,7 +72,7 @@ pub fn resolve(spec: &mut JobSpec, base: Option<Base>) -> Result<()> {
 pub fn settle(spec: &mut JobSpec) -> Result<Option<String>> {
     let assumed = match library::of(spec) {
         Some(library) => library.command(spec).map(|_| None).map_err(Error::usage)?,
-        None => trainer::plan::settle(spec)?,
+        None => planner::settle(spec)?,
     };
     spec.validate()?;
     Ok(assumed)

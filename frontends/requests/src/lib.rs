@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod endpoint;
 mod error;
 pub mod job;
 pub mod library;
@@ -10,6 +11,7 @@ pub mod monitor;
 pub mod options;
 pub mod rerun;
 pub mod search;
+pub mod training;
 
 pub use error::{Error, Result};
 pub use sagemaker::catalogue;

@@ -131,7 +131,7 @@ async fn check_base(client: &ClusterClient, job: &JobSpec) -> Result<()> {
         return Ok(());
     };
     let is_gone = match channel.uri.strip_prefix("file://") {
-        Some(folder) => !Path::new(folder).join(serve::DESCRIPTOR_FILE).exists(),
+        Some(folder) => !Path::new(folder).join(store::keys::MODEL_DESCRIPTOR).exists(),
         None => matches!(client.record::<Model>(&model.from).await, Err(ClientError::NotFound(_))),
     };
     if !is_gone {

@@ -185,17 +185,21 @@ impl Catalogue {
     ///
     /// # Errors
     /// What is wrong with the file.
-    pub fn load(path: Option<&Path>) -> Result<Self, String> {
+    pub fn load(path: Option<&Path>) -> Result<Self, CatalogueError> {
         let Some(path) = path else { return Ok(Self::default()) };
         let origin = path.display().to_string();
         let read = document::read_text(path).and_then(|text| document::parse(&text, &origin));
-        let Added { entry: mut all } = read.map_err(|it| format!("cluster.catalogue: {it}"))?;
+        let Added { entry: mut all } = read.map_err(CatalogueError::Document)?;
         for (at, entry) in all.iter().enumerate() {
             let id = &entry.id;
             let is_twice = all[..at].iter().any(|it| it.id.eq_ignore_ascii_case(id));
             let twice = is_twice.then(|| "an earlier entry has this id: remove one".to_owned());
             if let Some(mistake) = entry.mistake().or(twice) {
-                return Err(format!("cluster.catalogue: {origin}: entry {id:?}: {mistake}"));
+                return Err(CatalogueError::InvalidEntry {
+                    path: origin,
+                    id: id.clone(),
+                    problem: mistake,
+                });
             }
         }
         let is_kept = |own: &&Entry| !all.iter().any(|it| it.id.eq_ignore_ascii_case(&own.id));
@@ -208,13 +212,13 @@ impl Catalogue {
     ///
     /// # Errors
     /// If there is none.
-    pub fn entry(&self, id: &str) -> Result<&Entry, String> {
+    pub fn entry(&self, id: &str) -> Result<&Entry, CatalogueError> {
         self.0.iter().find(|it| it.id.eq_ignore_ascii_case(id)).ok_or_else(|| {
             let ids = Vec::from_iter(self.0.iter().map(|it| it.id.as_str()));
             let near = nearest(id, &ids).or_else(|| ids.iter().copied().find(|it| it.contains(id)));
             let advice = near.map(|it| format!("did you mean `{it}`? ")).unwrap_or_default();
             let id = id.escape_debug().to_string();
-            format!("the catalogue has no entry `{id:.100}`: {advice}`cluster catalogue` lists all")
+            CatalogueError::UnknownEntry { id, advice }
         })
     }
 
@@ -239,6 +243,34 @@ impl Catalogue {
         Router::new().route(PATH, axum::routing::get(move || async move { Json(self.0.to_vec()) }))
     }
 }
+
+/// The model catalogue cannot be loaded, or lacks an entry.
+#[derive(Debug, thiserror::Error)]
+pub enum CatalogueError {
+    /// The catalogue file cannot be read or parsed.
+    #[error("cluster.catalogue: {0}")]
+    Document(document::DocumentError),
+    /// An entry of the file is invalid or repeats an ID.
+    #[error("cluster.catalogue: {path}: entry {id:?}: {problem}")]
+    InvalidEntry {
+        /// The file's path.
+        path: String,
+        /// The entry's ID.
+        id: String,
+        /// A description of the mistake.
+        problem: String,
+    },
+    /// No entry has the requested ID.
+    #[error("the catalogue has no entry `{id:.100}`: {advice}`cluster catalogue` lists all")]
+    UnknownEntry {
+        /// The requested ID, escaped.
+        id: String,
+        /// A suggestion of a similar ID, or an empty string.
+        advice: String,
+    },
+}
+
+api::error_into_message!(CatalogueError);
 
 #[cfg(test)]
 mod tests {

@@ -44,7 +44,7 @@ impl ApiError {
 
 impl From<ApiError> for TaskError {
     fn from(error: ApiError) -> Self {
-        Self { is_temporary: error.is_temporary(), message: error.message }
+        Self { is_temporary: error.is_temporary(), message: error.message, code: None }
     }
 }
 

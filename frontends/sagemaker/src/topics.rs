@@ -16,12 +16,14 @@ pub(crate) fn answer(caller: &Caller, body: &[u8]) -> Response {
         |name: &str| form_urlencoded::parse(body).find(|it| it.0 == name).unwrap_or_default().1;
     let (action, name) = (field("Action"), field("Name"));
     let result = match &*action {
-        "CreateTopic" => check_topic(&name).map_err(|why| ("InvalidParameter", why)).map(|()| {
-            format!(
-                "<CreateTopicResult><TopicArn>{}</TopicArn></CreateTopicResult>",
-                escaped(&arn(caller, &name))
-            )
-        }),
+        "CreateTopic" => {
+            check_topic(&name).map_err(|why| ("InvalidParameter", why.to_string())).map(|()| {
+                format!(
+                    "<CreateTopicResult><TopicArn>{}</TopicArn></CreateTopicResult>",
+                    escaped(&arn(caller, &name))
+                )
+            })
+        }
         "DeleteTopic" => Ok(String::new()),
         other => Err((
             "InvalidAction",

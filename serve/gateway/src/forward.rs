@@ -184,9 +184,9 @@ pub async fn ask_replica(
     tls: &TlsSection,
     address: SocketAddr,
     request: impl Fn() -> Request<Body>,
-) -> Result<Response, String> {
-    let pool = Pool::new(tls).map_err(|error| error.to_string())?;
-    let answer = pool.send(address, request).await.map_err(|error| error.to_string())?;
+) -> Result<Response, ReplicaRequestError> {
+    let pool = Pool::new(tls)?;
+    let answer = pool.send(address, request).await?;
     Ok(answer.map(Body::new))
 }
 
@@ -255,6 +255,19 @@ impl HttpBody for AnswerBody {
         self.inner.size_hint()
     }
 }
+
+/// A direct request to a replica got no response.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicaRequestError {
+    /// The TLS settings cannot be loaded.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The request failed.
+    #[error(transparent)]
+    Send(#[from] Failure),
+}
+
+api::error_into_message!(ReplicaRequestError);
 
 #[cfg(test)]
 mod tests {

@@ -36,16 +36,20 @@ pub use breaks::explain_breaks;
 pub use connection::{Certified, ConnectionLimits, Encrypted, WorkerCertificate, serve};
 pub use demand::Demands;
 pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled, Shadow};
-pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_hop_headers};
+pub use forward::{
+    CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ReplicaRequestError, ask_replica, drop_hop_headers,
+};
 pub use front::{AppsPort, Fronts, Gateway, GatewayError, GatewayOptions, is_for_aws};
 pub use meter::{Report, TOOK_HEADER};
 pub use pool::Pool;
 pub use prometheus::{
     Collector, Expose, Exposition, Family, Latencies, Responses, register_worker,
 };
-pub use refusal::{FAULT_HEADER, Fault, openai_error, openai_errors, refuse, retry_later};
+pub use refusal::{
+    FAULT_HEADER, Fault, OpenAiErrorCode, openai_error, openai_errors, refuse, retry_later,
+};
 pub use relay::Relay;
 pub use request_id::RequestId;
-pub use scrape::serve_metrics;
+pub use scrape::{MetricsServerError, serve_metrics};
 pub use tls::{coordinator_tls, mark_as_own, refuse_workers, replica_tls};
 pub use tunnel::Tunnel;

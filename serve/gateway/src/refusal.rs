@@ -67,15 +67,28 @@ pub fn retry_later(mut response: Response) -> Response {
     response
 }
 
+/// A value of `error.code` in OpenAI's API. As an extension of a response, it reaches [`openai_errors`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenAiErrorCode {
+    /// The prompt has more tokens than the model's context.
+    ContextLengthExceeded,
+}
+
+impl OpenAiErrorCode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::ContextLengthExceeded => "context_length_exceeded",
+        }
+    }
+}
+
 /// An error in OpenAI's form. A message that begins with a name in backticks is about that parameter.
-pub fn openai_error(status: StatusCode, message: &str) -> Value {
+pub fn openai_error(status: StatusCode, message: &str, code: Option<OpenAiErrorCode>) -> Value {
     let kind = if status.is_server_error() { "server_error" } else { "invalid_request_error" };
     let param = message.strip_prefix('`').and_then(|rest| Some(rest.split_once('`')?.0));
     let code = match status {
         StatusCode::UNAUTHORIZED => Some("invalid_api_key"),
-        // OpenAI's own words, which some clients look for as well.
-        _ if message.contains("maximum context length") => Some("context_length_exceeded"),
-        _ => None,
+        _ => code.map(OpenAiErrorCode::name),
     };
     json!({ "error": { "message": message, "type": kind, "param": param, "code": code } })
 }
@@ -105,8 +118,9 @@ pub async fn openai_errors(request: Request, next: Next) -> Response {
              POST /v1/completions and GET /v1/models, and models for embeddings POST /v1/embeddings"
         ),
     };
+    let code = response.extensions().get::<OpenAiErrorCode>().copied();
     let (mut head, _) = response.into_parts();
     head.headers.remove(header::CONTENT_LENGTH);
     head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Response::from_parts(head, Body::from(openai_error(status, &message).to_string()))
+    Response::from_parts(head, Body::from(openai_error(status, &message, code).to_string()))
 }

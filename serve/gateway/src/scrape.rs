@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::Secret;
 use api::config::TlsSection;
+use api::protocol::tls::TlsError;
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
@@ -35,15 +36,15 @@ pub async fn serve_metrics(
     token: Secret,
     expose: Arc<Expose>,
     shutdown: CancellationToken,
-) -> Result<SocketAddr, String> {
+) -> Result<SocketAddr, MetricsServerError> {
     let has_identity = store::WorkerKey::parse(token.reveal()).is_some();
     let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
     if !listen.ip().is_loopback() {
         let config = if has_identity { coordinator_tls(tls) } else { front_tls(tls) };
-        limits.tls = Some(config.map_err(|error| error.to_string())?);
+        limits.tls = Some(config?);
     }
     let listener = bind(listen).await?;
-    let address = listener.local_addr().map_err(|error| error.to_string())?;
+    let address = listener.local_addr()?;
     let metrics = move || {
         let mut page = Exposition::default();
         expose(&mut page);
@@ -72,13 +73,30 @@ async fn ask_for_certificate(request: Request, next: Next) -> Response {
     }
 }
 
-async fn bind(listen: SocketAddr) -> Result<TcpListener, String> {
+async fn bind(listen: SocketAddr) -> Result<TcpListener, MetricsServerError> {
     let last = listen.port().saturating_add(PORTS_MAX - 1);
     for port in listen.port()..=last {
         match TcpListener::bind((listen.ip(), port)).await {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-            bound => return bound.map_err(|error| error.to_string()),
+            bound => return Ok(bound?),
         }
     }
-    Err(format!("all ports up to {last} are in use"))
+    Err(MetricsServerError::PortsInUse { last_port: last })
+}
+
+/// The Prometheus metrics server cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum MetricsServerError {
+    /// The TLS settings cannot be loaded.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The socket cannot be opened.
+    #[error(transparent)]
+    Listen(#[from] std::io::Error),
+    /// Every port in the range is taken.
+    #[error("all ports up to {last_port} are in use")]
+    PortsInUse {
+        /// The last port that was tried.
+        last_port: u16,
+    },
 }

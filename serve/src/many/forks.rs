@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::Path;
 
+use api::exec::ExecPlan;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -45,7 +45,7 @@ pub(super) struct Process {
 impl Forks {
     /// Returns when it has imported the usual libraries.
     pub(super) async fn start(
-        exec: &Value,
+        exec: &ExecPlan,
         environment: BTreeMap<String, String>,
         around: &Around,
     ) -> Result<Self, ServeError> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use api::exec::ExecPlan;
 use axum::body::{Body, to_bytes};
 use axum::http::request::Parts;
 use axum::http::{Method, Request, StatusCode, header};
@@ -77,7 +78,7 @@ fn too_slow(found: &Found) -> Failure {
 
 impl Runner {
     pub(super) async fn start(
-        exec: Value,
+        exec: ExecPlan,
         environment: BTreeMap<String, String>,
         around: &Around,
     ) -> Result<Self, ServeError> {

@@ -129,8 +129,8 @@ impl Envelope {
 
 /// The last event of a stream that fails.
 pub(super) fn failed(refusal: &Refusal) -> Vec<Value> {
-    let Failure { status, message } = Failure::of(refusal, false);
-    vec![openai_error(status, &message)]
+    let Failure { status, message, code } = Failure::of(refusal, false);
+    vec![openai_error(status, &message, code)]
 }
 
 pub(super) fn new_id(prefix: &str) -> String {

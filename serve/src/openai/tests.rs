@@ -61,9 +61,19 @@ fn a_setting_is_used_or_asks_for_nothing_or_is_refused() {
         r#""max_tokens": -5"#,
     ] {
         let error = chat_with(setting).err().expect(setting);
-        let param = &openai_error(StatusCode::BAD_REQUEST, &error)["error"]["param"];
+        let param = &openai_error(StatusCode::BAD_REQUEST, &error, None)["error"]["param"];
         assert!(setting.starts_with(&param.to_string()), "{error}");
     }
+}
+
+#[test]
+fn a_long_prompt_has_its_code_whatever_the_message_says() {
+    let error = algorithms::RequestError::ContextLengthExceeded("too long".into());
+    let refusal = crate::queue::Refusal::Mistake { at: 0, error };
+
+    let events = crate::openai::envelope::failed(&refusal);
+
+    assert_eq!(events[0]["error"]["code"], "context_length_exceeded");
 }
 
 #[test]

@@ -90,7 +90,7 @@ impl Predictor for Summer {
     fn check(&self, request: &Request) -> Result<(), RequestError> {
         match request {
             Request::Image(ImageInput::Pixels { values, .. }) if values.len() != 2 => {
-                Err(RequestError(format!("found {} pixels, expected 2", values.len())))
+                Err(RequestError::Invalid(format!("found {} pixels, expected 2", values.len())))
             }
             _ => Ok(()),
         }

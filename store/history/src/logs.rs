@@ -111,7 +111,7 @@ pub struct Frame {
 
 impl Frame {
     /// The frames of a file. It blocks.
-    pub fn split(file: File, mut bytes: Bytes) -> Result<Vec<Self>, String> {
+    pub fn split(file: File, mut bytes: Bytes) -> Result<Vec<Self>, FrameError> {
         if file.merged.is_none() || bytes.is_empty() {
             return Ok(vec![Self { first: file.first, bytes }]);
         }
@@ -120,29 +120,49 @@ impl Frame {
             let length = zstd::zstd_safe::find_frame_compressed_size(&bytes).ok();
             let length = length.filter(|length| (1..=bytes.len()).contains(length));
             let mut frame =
-                Self { first: 0, bytes: bytes.split_to(length.ok_or("it is damaged")?) };
-            frame.first = frame.lines(1)?.first().ok_or("a part of it is empty")?.sequence;
+                Self { first: 0, bytes: bytes.split_to(length.ok_or(FrameError::Damaged)?) };
+            frame.first = frame.lines(1)?.first().ok_or(FrameError::Empty)?.sequence;
             frames.push(frame);
         }
         Ok(frames)
     }
 
     /// Its first `most` lines. It blocks.
-    pub fn lines(&self, most: usize) -> Result<Vec<LogLine>, String> {
-        let decoder = zstd::Decoder::new(&self.bytes[..]).map_err(|error| error.to_string())?;
+    pub fn lines(&self, most: usize) -> Result<Vec<LogLine>, FrameError> {
+        let decoder = zstd::Decoder::new(&self.bytes[..])?;
         let mut reader = BufReader::new(decoder.take(FILE_BYTES_MAX + 1));
         let (mut lines, mut text) = (Vec::<LogLine>::new(), String::new());
-        while lines.len() < most && reader.read_line(&mut text).map_err(|e| e.to_string())? > 0 {
+        while lines.len() < most && reader.read_line(&mut text)? > 0 {
             if reader.get_ref().limit() == 0 {
-                return Err(format!("it has more than {FILE_BYTES_MAX} bytes after decompression"));
+                return Err(FrameError::TooLarge);
             }
             if text != "\n" {
                 let line = serde_json::from_str(&text);
-                lines.push(line.map_err(|error| format!("not a log line: {error}"))?);
+                lines.push(line.map_err(FrameError::InvalidLine)?);
             }
             text.clear();
         }
         lines.sort_by_key(|line| line.sequence);
         Ok(lines)
     }
+}
+
+/// A compressed frame of a log file cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum FrameError {
+    /// The frame's length cannot be determined.
+    #[error("it is damaged")]
+    Damaged,
+    /// A frame of a merged file has no lines.
+    #[error("a part of it is empty")]
+    Empty,
+    /// The frame cannot be decompressed into text.
+    #[error(transparent)]
+    Decompress(#[from] std::io::Error),
+    /// The decompressed frame exceeds the size limit.
+    #[error("it has more than {FILE_BYTES_MAX} bytes after decompression")]
+    TooLarge,
+    /// A line is not the JSON of a log line.
+    #[error("not a log line: {0}")]
+    InvalidLine(serde_json::Error),
 }

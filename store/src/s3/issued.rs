@@ -2,6 +2,8 @@
 //!
 //! Sources: `AssumeRole` and the session policies in AWS's documentation of IAM, and MinIO's of its STS.
 
+mod error;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::config::{Issuer, StoreSection};
@@ -15,6 +17,7 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub use self::error::IssueError;
 use super::{STS_VARIABLE, given, variable};
 use crate::error::{element, root_cause};
 use crate::own_bucket::default_uri;
@@ -141,34 +144,29 @@ pub async fn issue(
     store: &StoreSection,
     holder: &str,
     policy: Option<&Value>,
-) -> Result<Value, String> {
+) -> Result<Value, IssueError> {
     let section = &store.s3;
     let policy = policy.map(Value::to_string);
     if let Some(long) = policy.as_ref().filter(|it| it.len() > POLICY_BYTES_MAX) {
-        return Err(format!(
-            "the places of this task need a policy of {} bytes, but the server takes {POLICY_BYTES_MAX}: give its \
-             project fewer buckets",
-            long.len()
-        ));
+        return Err(IssueError::PolicyTooLarge { bytes: long.len() });
     }
     let bucket = store.uri.split('/').nth(2).unwrap_or_default();
-    let settings = super::resolve(section, bucket, &variable).map_err(|it| it.to_string())?;
+    let settings = super::resolve(section, bucket, &variable)?;
     let server = match given(&section.sts_endpoint).or_else(|| variable(STS_VARIABLE)) {
         Some(named) => named,
         None if super::is_aws(settings.endpoint.as_deref()) => {
-            api::outside::check("AWS's STS", "name it with `sts_endpoint` under [store.s3]")
-                .map_err(|it| it.to_string())?;
+            api::outside::check("AWS's STS", "name it with `sts_endpoint` under [store.s3]")?;
             super::aws_server(&settings.region).replace("//s3.", "//sts.")
         }
         None => super::server(&settings),
     };
-    super::check_endpoint(("STS", "s3"), &server, section.allow_http)
-        .map_err(|it| it.to_string())?;
+    super::check_endpoint(("STS", "s3"), &server, section.allow_http)?;
     super::install_crypto();
-    let authorities = super::authorities(section, &settings).map_err(|it| it.to_string())?;
-    let client = authorities.connect(&transport::options(&server)).map_err(|it| it.to_string())?;
-    let keys = super::keys(&settings, bucket, authorities).map_err(|it| it.to_string())?;
-    let failed = |error| format!("cannot reach `{server}` for keys: {}", root_cause(&error));
+    let authorities = super::authorities(section, &settings)?;
+    let client = authorities.connect(&transport::options(&server))?;
+    let keys = super::keys(&settings, bucket, authorities)?;
+    let failed =
+        |error| IssueError::Unreachable { server: server.clone(), cause: root_cause(&error) };
     let keys = keys.get().await.map_err(failed)?;
 
     let (holder, seconds) = (format!("{holder:.64}"), SECONDS.to_string());
@@ -186,21 +184,21 @@ pub async fn issue(
     let mut request = HttpRequest::new(body.into());
     *request.method_mut() = Method::POST;
     let address = format!("{}/", server.trim_end_matches('/'));
-    *request.uri_mut() = address.parse().map_err(|_| format!("cannot use `{address}`"))?;
+    *request.uri_mut() =
+        address.parse().map_err(|_| IssueError::InvalidEndpoint { address: address.clone() })?;
     let form = HeaderValue::from_static("application/x-www-form-urlencoded");
     request.headers_mut().insert(CONTENT_TYPE, form);
     AwsAuthorizer::new(&keys, "sts", &settings.region)
-        .try_authorize(&mut request, Some(hash.as_ref()))
-        .map_err(|it| it.to_string())?;
+        .try_authorize(&mut request, Some(hash.as_ref()))?;
     let (head, body) = client.execute(request).await.map_err(failed)?.into_parts();
     let body = body.bytes().await.map_err(failed)?;
     // The rest of an error may contain the cluster's keys.
     let answer: Answer = quick_xml::de::from_reader(&*body).map_err(|_| {
         let text = String::from_utf8_lossy(&body);
-        format!(
-            "`{server}` issues no keys ({}): check `role` under [store.s3], and that the coordinators may assume it",
-            element(&text, "Code").unwrap_or(head.status.as_str())
-        )
+        IssueError::Refused {
+            server: server.clone(),
+            code: element(&text, "Code").unwrap_or(head.status.as_str()).to_owned(),
+        }
     })?;
     let mut printed = json!(answer.assume_role_result.credentials);
     printed["Version"] = 1.into();

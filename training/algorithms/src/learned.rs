@@ -56,7 +56,7 @@ struct LearnedPredictor {
 impl LearnedPredictor {
     fn unread(&self) -> RequestError {
         let types = self.request_types.join(", ");
-        RequestError(format!("this model takes neither images nor prompts, but {types}"))
+        RequestError::Invalid(format!("this model takes neither images nor prompts, but {types}"))
     }
 }
 

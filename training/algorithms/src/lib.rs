@@ -38,7 +38,8 @@ pub use algorithm::{Algorithm, OtherNetwork, Predictor, Problem, Training};
 pub use base::{BASE_CHANNEL, BaseModel};
 pub use block::{Block, Context, Cut, Init, Loss, Model, ParamSpec};
 pub use data::{
-    Conversation, Message, Tool, ToolCall, is_blank, json_mistake, read_messages, read_tools,
+    Conversation, Message, MessagesError, Tool, ToolCall, ToolsError, is_blank, json_mistake,
+    read_messages, read_tools,
 };
 pub use descriptor::ModelDescriptor;
 pub use engine::{
@@ -57,8 +58,8 @@ pub use parameters::{Entry, Table};
 pub use registry::{algorithm, algorithms, convert};
 pub use request::{ImageInput, Request, RequestError, Response};
 pub use shaping::Shaping;
-pub use sizes::TransformerSizes;
+pub use sizes::{TensorParallelError, TransformerSizes};
 pub use sums::{PendingSums, SUMS, Sums};
 pub use transformer::{Adapting, CallForm, Loose, Preview, Thought, is_peft_folder};
-pub use transformer::{Draft, Event, Reader, Writer};
+pub use transformer::{Draft, Event, GenerateInputError, Reader, Writer};
 pub use weights::WeightFile;

@@ -60,8 +60,20 @@ pub enum Response {
 
 /// A request that this model cannot answer: the caller's mistake.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct RequestError(pub String);
+pub enum RequestError {
+    /// The prompt has more tokens than the model's context.
+    #[error("{0}")]
+    ContextLengthExceeded(String),
+    /// Any other mistake.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl From<String> for RequestError {
+    fn from(message: String) -> Self {
+        Self::Invalid(message)
+    }
+}
 
 impl Request {
     /// What a language model is asked.
@@ -71,7 +83,7 @@ impl Request {
     pub fn into_text(self) -> Result<GenerateInput, RequestError> {
         match self {
             Self::Generate(input) => Ok(input),
-            Self::Image(_) | Self::Body { .. } => Err(RequestError(
+            Self::Image(_) | Self::Body { .. } => Err(RequestError::Invalid(
                 "this model continues text, found an image: send a `prompt`".into(),
             )),
         }

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::GenerateInputError;
+
 /// Penalties and the nucleus. The names are those of requests and of `generation_config.json`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Shaping {
@@ -40,7 +42,7 @@ impl Shaping {
     }
 
     /// Names the first value that is out of its range.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), GenerateInputError> {
         for (name, value, least, most) in [
             ("top_p", self.top_p, 0.0, 1.0),
             ("min_p", self.min_p, 0.0, 1.0),
@@ -49,7 +51,12 @@ impl Shaping {
             ("frequency_penalty", self.frequency_penalty, -2.0, 2.0),
         ] {
             if let Some(found) = value.filter(|value| !(least..=most).contains(value)) {
-                return Err(format!("`{name}` is {found}, expected {least} to {most}"));
+                return Err(GenerateInputError::SamplingOutOfRange {
+                    field: name,
+                    value: found,
+                    min: least,
+                    max: most,
+                });
             }
         }
         Ok(())

@@ -31,7 +31,7 @@ pub struct TransformerSizes {
 
 impl TransformerSizes {
     /// An error if so many ranks cannot divide the matrices. If they cannot divide the heads, each has all of them.
-    pub fn check_division(&self, ranks: usize) -> Result<(), String> {
+    pub fn check_division(&self, ranks: usize) -> Result<(), TensorParallelError> {
         let mut sizes = vec![("mlp_width", self.mlp_width), ("vocabulary", self.vocabulary)];
         sizes.retain(|(_, size)| !size.is_multiple_of(ranks));
         if sizes.is_empty() {
@@ -39,9 +39,19 @@ impl TransformerSizes {
         }
         let odd: Vec<String> =
             sizes.into_iter().map(|(name, size)| format!("{name} = {size}")).collect();
-        Err(format!(
-            "parallel.tensor = {ranks} does not divide {}: use multiples of {ranks}",
-            odd.join(" and ")
-        ))
+        Err(TensorParallelError::IndivisibleSizes { ranks, sizes: odd })
     }
+}
+
+/// A transformer cannot be split across the tensor-parallel ranks.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum TensorParallelError {
+    /// Some sizes are not multiples of the number of ranks.
+    #[error("parallel.tensor = {ranks} does not divide {}: use multiples of {ranks}", sizes.join(" and "))]
+    IndivisibleSizes {
+        /// The number of tensor-parallel ranks.
+        ranks: usize,
+        /// The indivisible sizes, each as `name = value`.
+        sizes: Vec<String>,
+    },
 }

@@ -140,7 +140,7 @@ impl WeightFile {
                     false => Matrix::from_columns([columns, rows], bytes),
                 };
                 bytes.release();
-                whole.map(|whole| vec![whole])
+                whole.map(|whole| vec![whole]).map_err(|error| error.to_string())
             }
             _ => Err("is stored as another kind of parameter".into()),
         };

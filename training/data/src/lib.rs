@@ -27,19 +27,19 @@ pub use error::DataError;
 pub use files::source::{Source, has_extension};
 pub use findings::Findings;
 pub use images::augment::AugmentOptions;
-pub use images::geometry::ImageGeometry;
 pub use images::geometry::Shape;
+pub use images::geometry::{ImageGeometry, ImageInputError};
 pub use images::labels::excerpt;
 pub use images::{
     IMAGE_CONTENT_TYPES, ImageDataset, ImageOptions, open_images, open_listed_images,
 };
-pub use manifest::{Manifest, ManifestLine};
+pub use manifest::{Manifest, ManifestError, ManifestLine};
 pub use rows::columns::{LABELS, canonical_label, is_index};
 pub use rows::parquet::{number as parquet_number, text as parquet_text};
 pub use rows::parquet_records::parquet_records;
 pub use text::SEPARATOR;
 pub use text::answers::Tuning;
-pub use text::conversation::{Conversation, Message, is_blank, read_messages};
+pub use text::conversation::{Conversation, Message, MessagesError, is_blank, read_messages};
 pub use text::crates::{crate_sources, read_crate_names};
 pub use text::layout::{Marks, Part, Render, TextLayout};
 pub use text::packer::open_tokenizer;
@@ -47,7 +47,7 @@ pub use text::packer::{PackOptions, PackReport, pack};
 pub use text::recipe::ensure_recipe;
 pub use text::tokens::open_text;
 pub use text::tokens::{TokenDataset, open_tokens};
-pub use text::tools::{Tool, ToolCall, json_mistake, read_tools};
-pub use tokenizer::{TOKENIZER_BYTES_MAX, TextStream, TextTokenizer};
+pub use text::tools::{Tool, ToolCall, ToolsError, json_mistake, read_tools};
+pub use tokenizer::{TOKENIZER_BYTES_MAX, TextStream, TextTokenizer, TokenizerError};
 #[doc(hidden)]
 pub use tokenizer::{byte_level_json, json_with_start};

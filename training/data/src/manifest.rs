@@ -3,6 +3,8 @@
 //! The content type can name both attributes: `application/jsonlines;attributes=ITEM,LABEL`. Otherwise the item is `source` or
 //! `source-ref`, and the label is `label` or the attribute that has Ground Truth's metadata.
 
+mod error;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -10,6 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use api_job::buckets::{Gathered, GatheredFile, REFERENCE_SUFFIX, attributes};
 use serde_json::{Map, Value};
 
+pub use self::error::ManifestError;
 use crate::channel::Channel;
 use crate::error::DataError;
 use crate::files::source::message_of;
@@ -61,46 +64,53 @@ impl<'a> Manifest<'a> {
     ///
     /// # Errors
     /// When it is no JSON object.
-    pub fn parse(line: &str) -> Result<ManifestLine, String> {
-        serde_json::from_str(line)
-            .map_err(|error| format!("is not JSON: {error}; expected one object on each line"))
+    pub fn parse(line: &str) -> Result<ManifestLine, ManifestError> {
+        serde_json::from_str(line).map_err(|error| ManifestError::InvalidJson { source: error })
     }
 
     /// The text of a line, or that in its file.
     ///
     /// # Errors
     /// When there is none.
-    pub fn text(&self, line: &ManifestLine) -> Result<String, String> {
+    pub fn text(&self, line: &ManifestLine) -> Result<String, ManifestError> {
         let is_file = !line.contains_key("source") && line.contains_key("source-ref");
         let usual = if is_file { "source-ref" } else { "source" };
         let name = self.names.first().copied().unwrap_or(usual);
         if !name.ends_with(REFERENCE_SUFFIX) {
             let text = line.get(name).and_then(Value::as_str).map(str::to_owned);
-            return text.ok_or_else(|| format!("has no text under the key `{name}`{}", keys(line)));
+            return text.ok_or_else(|| ManifestError::MissingText {
+                name: name.to_owned(),
+                attributes: keys(line),
+            });
         }
         let (uri, path) = self.file(line)?;
         let bytes = self.channel.source().at(&path).read(TEXT_BYTES_MAX);
-        match sniff::decode(bytes.map_err(|error| format!("{uri} {}", message_of(error)))?) {
+        match sniff::decode(bytes.map_err(|error| ManifestError::UnreadableFile {
+            uri: uri.to_owned(),
+            cause: message_of(error),
+        })?) {
             sniff::Content::Text(text, _) => Ok(text),
-            _ => Err(format!("{uri} is not text")),
+            _ => Err(ManifestError::NotText { uri: uri.to_owned() }),
         }
     }
 
     /// The address of the file of a line, and its path on this host.
-    pub(crate) fn file(&self, line: &ManifestLine) -> Result<(&str, PathBuf), String> {
+    pub(crate) fn file(&self, line: &ManifestLine) -> Result<(&str, PathBuf), ManifestError> {
         let name = self.names.first().copied().unwrap_or("source-ref");
         let Some(written) = line.get(name).and_then(Value::as_str) else {
-            return Err(format!("has no address under the key `{name}`{}", keys(line)));
+            return Err(ManifestError::MissingUri {
+                name: name.to_owned(),
+                attributes: keys(line),
+            });
         };
         match self.gathered.as_ref().and_then(|it| it.files.get(written)) {
             Some(GatheredFile { uri, path: Some(path) }) => {
                 Ok((uri.as_str(), self.channel.path.join(path)))
             }
-            Some(GatheredFile { uri, .. }) => Err(format!("there is no file {uri:.300}")),
-            None => Err(format!(
-                "the file of `{name}` was not fetched: the key must end in {REFERENCE_SUFFIX}, and the channel must be one \
-                 unpacked file whose name ends in .manifest"
-            )),
+            Some(GatheredFile { uri, .. }) => {
+                Err(ManifestError::MissingFile { uri: uri.to_owned() })
+            }
+            None => Err(ManifestError::FileNotFetched { name: name.to_owned() }),
         }
     }
 
@@ -108,7 +118,7 @@ impl<'a> Manifest<'a> {
     ///
     /// # Errors
     /// When its labeling has failed, a named attribute is missing, it has several labels, or its number stands for another class.
-    pub fn label<'l>(&self, line: &'l ManifestLine) -> Result<Option<&'l Value>, String> {
+    pub fn label<'l>(&self, line: &'l ManifestLine) -> Result<Option<&'l Value>, ManifestError> {
         let named = self.names.get(1).copied();
         let described = line.iter().filter_map(|(key, about)| {
             let name = key.strip_suffix(METADATA)?;
@@ -120,38 +130,35 @@ impl<'a> Manifest<'a> {
             (None, [] | ["label"]) => ("label", false),
             (None, [name]) if !line.contains_key("label") => (*name, true),
             (None, _) => {
-                return Err(format!(
-                    "has several labels{}: name one in the content type, as in application/jsonlines;attributes=source-ref,LABEL \
-                     or attributes=source,LABEL",
-                    keys(line)
-                ));
+                return Err(ManifestError::AmbiguousLabel { attributes: keys(line) });
             }
         };
         let about = line.get(&format!("{name}{METADATA}"));
         if let Some(reason) = about.and_then(|it| it[FAILURE].as_str()) {
-            return Err(format!("its labeling has failed ({})", excerpt(reason)));
+            return Err(ManifestError::LabelingFailed { reason: excerpt(reason) });
         }
         let class = about.map(|it| &it["class-name"]).filter(|it| it.is_string());
         match (line.get(name).filter(|it| !it.is_null()), class) {
-            (None, _) if named.is_some() => Err(format!("has no label `{name}`{}", keys(line))),
+            (None, _) if named.is_some() => {
+                Err(ManifestError::MissingLabel { name: name.to_owned(), attributes: keys(line) })
+            }
             (Some(_), Some(class)) if is_found => Ok(Some(class)),
             (Some(label), Some(class)) => self.check_class(label, class).map(|()| Some(label)),
             (label, _) => Ok(label),
         }
     }
 
-    fn check_class(&self, label: &Value, class: &Value) -> Result<(), String> {
+    fn check_class(&self, label: &Value, class: &Value) -> Result<(), ManifestError> {
         let mut classes = self.classes.lock().unwrap_or_else(PoisonError::into_inner);
         let first = classes.entry(label.to_string()).or_insert_with(|| class.clone());
         if first == class {
             return Ok(());
         }
-        Err(format!(
-            "has the label {:.60} for the class {:.60}, but an earlier line for {:.60}: number the classes in one way",
-            label.to_string(),
-            class.to_string(),
-            first.to_string()
-        ))
+        Err(ManifestError::InconsistentClass {
+            label: label.to_string(),
+            class: class.to_string(),
+            earlier_class: first.to_string(),
+        })
     }
 }
 

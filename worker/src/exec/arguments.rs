@@ -1,5 +1,5 @@
-//! Puts the paths of a command's folders into its arguments, which may name them as `$CLUSTER_MODEL_DIR` or
-//! `${CLUSTER_MODEL_DIR}`. All other text stays as it is.
+//! Expands folder variables such as `$CLUSTER_MODEL_DIR` or `${CLUSTER_MODEL_DIR}` in a command's
+//! arguments. All other text is left unchanged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ const RESULTS: [&str; 5] = [
 ];
 const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "fish", "ksh", "zsh"];
 
-/// The arguments with the folders of this process and the places of its data.
+/// Returns `argv` with the output folder and data channel variables expanded.
 pub(super) fn with_folders(argv: &[String], channels: &BTreeMap<String, PathBuf>) -> Vec<String> {
     let results =
         RESULTS.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
@@ -23,6 +23,7 @@ pub(super) fn with_folders(argv: &[String], channels: &BTreeMap<String, PathBuf>
         (format!("CLUSTER_DATA_{}", variable(name)), path.to_string_lossy().into_owned())
     });
     let paths = results.chain(data).collect();
+
     for name in unknown_names(argv, &paths) {
         let known: Vec<&str> = paths.keys().map(String::as_str).collect();
         eprintln!("cluster: ${name} stays as it is; the folders are {}", known.join(", "));
@@ -30,7 +31,7 @@ pub(super) fn with_folders(argv: &[String], channels: &BTreeMap<String, PathBuf>
     expand(argv, &paths)
 }
 
-/// What looks like the name of a folder, and is none.
+/// Returns the `CLUSTER_*` variables that `argv` mentions but that are not set.
 fn unknown_names<'a>(argv: &'a [String], paths: &BTreeMap<String, String>) -> Vec<&'a str> {
     let after = argv.iter().flat_map(|text| text.split('$').skip(1));
     let names = after.filter_map(|text| {
@@ -47,7 +48,8 @@ fn expand(argv: &[String], paths: &BTreeMap<String, String>) -> Vec<String> {
         .collect()
 }
 
-/// Where the script of `sh -c` is. The shell expands it, and would read special characters in a path as code.
+/// Returns the index of the script in `sh -c SCRIPT`. The shell expands that script itself, and
+/// would treat special characters in an inserted path as code.
 fn shell_script(argv: &[String]) -> Option<usize> {
     let is_shell = |word: &String| {
         Path::new(word).file_name().is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
@@ -57,13 +59,14 @@ fn shell_script(argv: &[String]) -> Option<usize> {
             letters.contains('c') && letters.chars().all(|letter| letter.is_ascii_alphabetic())
         })
     };
+
     let after = argv.iter().enumerate().skip(argv.iter().position(is_shell)? + 1);
     // After the name of a script, `-c` is an argument of that script.
     let mut own = after.take_while(|(_, word)| !word.contains(['.', '/']));
     own.find(|(_, word)| is_option(word)).map(|(at, _)| at + 1)
 }
 
-/// `$$` in front of one of the names is one `$`.
+/// Expands the variables in one argument. `$$` before a known name yields a literal `$`.
 fn replace(text: &str, paths: &BTreeMap<String, String>) -> String {
     let (mut done, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('$') {
@@ -76,7 +79,7 @@ fn replace(text: &str, paths: &BTreeMap<String, String>) -> String {
     done + rest
 }
 
-/// The path whose name the text begins with, and the text after the name.
+/// If `text` starts with a known variable name, returns its path and the text after the name.
 fn path_at<'a>(text: &'a str, paths: &'a BTreeMap<String, String>) -> Option<(&'a str, &'a str)> {
     let inner = text.strip_prefix('{');
     let start = inner.unwrap_or(text);
@@ -104,6 +107,7 @@ mod tests {
         ] {
             assert_eq!(expanded(&["python", given])[1], expected);
         }
+
         assert_eq!(expanded(&["/bin/bash", "-ec", "ls $M", "$M"])[2..], ["ls $M", "/a $M"]);
         assert_eq!(expanded(&["bash", "run.sh", "-c", "$M"])[3], "/a $M");
     }

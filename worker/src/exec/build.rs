@@ -1,4 +1,5 @@
-//! What the build of an image needs besides its program, `python/cohort/build`.
+//! Sets up the namespace and environment for an image build. The builder itself is
+//! `python/cohort/build`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,13 +7,15 @@ use std::path::Path;
 
 use super::{namespace, seccomp};
 
-/// Makes this process root in a namespace of its own. An ordinary user gains no right on the host by that.
+/// Makes this process root in its own user namespace, which grants no extra permissions on the
+/// host.
 pub(super) fn enter() -> io::Result<()> {
     namespace::enter(Some((0, 0)))?;
     seccomp::ignore_changes_of_users()
 }
 
-/// Its variables, of which one is secret. `cache`: the layers of its project. `url`: that of the worker's tunnel.
+/// Returns the builder's environment variables, including the secret registry password. `cache`
+/// holds the project's image layers, and `tunnel_url` leads to the registry through the worker.
 pub(crate) fn variables(
     cache: &Path,
     scratch: &Path,

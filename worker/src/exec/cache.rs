@@ -1,7 +1,8 @@
-//! Folders that a host keeps because making them takes long: Python environments, images and models. The processes of all
-//! commands share them.
+//! A per-host cache for folders that are slow to create: Python environments, images and models.
+//! All commands on the host share it. An entry is *sealed* once it is complete and flushed to disk.
 //!
-//! `entry.rs` has the layout of one entry, `downloads.rs` the caches of uv and pip, and `room.rs` decides what is evicted.
+//! `entry.rs` defines an entry's layout, `downloads.rs` manages the uv and pip caches, and
+//! `eviction.rs` decides what to evict.
 
 pub(crate) mod cleaner;
 pub(super) mod downloads;
@@ -25,7 +26,8 @@ use super::{ExecError, file_error};
 
 /// How often to check whether another process has released a lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
-/// After so many failed attempts to lock an entry exclusively, a running program is taken to use it.
+/// After this many failed attempts to lock an entry exclusively, we assume that a running program
+/// is using it.
 const LOCK_ATTEMPTS: u32 = 10;
 
 static SIZE_LIMIT: OnceLock<Option<ByteSize>> = OnceLock::new();
@@ -35,11 +37,11 @@ pub(super) fn set_size_limit(limit: Option<ByteSize>) {
     SIZE_LIMIT.get_or_init(|| limit);
 }
 
-/// The entries of one kind.
+/// The folder that holds the cache entries of one kind.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HostCache(pub(crate) PathBuf);
 
-/// What the files of an entry say about their own state, from best to worst.
+/// The result of inspecting an entry's files, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Integrity {
     Intact,
@@ -59,14 +61,15 @@ pub(super) struct Recipe<'a> {
 }
 
 impl<'a> Recipe<'a> {
-    /// A recipe without checks of its own.
+    /// Returns a recipe with no checks.
     pub(super) fn new(make: &'a dyn Fn(&Path) -> Result<(), ExecError>) -> Self {
         Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, verifies_size: false, make }
     }
 }
 
 impl HostCache {
-    /// Returns the complete folder `name`, which stays for as long as this process and the program that replaces it run.
+    /// Returns the folder of entry `name`, creating it if needed. The entry cannot be evicted while
+    /// this process, or the program that replaces it, is running.
     pub(super) fn hold(&self, name: &str, recipe: &Recipe) -> Result<PathBuf, ExecError> {
         let was_sealed = Entry::new(&self.0, name).sealed_size().is_some();
         let (folder, lock) = self.ensure(name, recipe)?;
@@ -79,7 +82,8 @@ impl HostCache {
         Ok(folder)
     }
 
-    /// Returns the complete folder `name`, which stays for as long as the returned lock file is open.
+    /// Returns the folder of entry `name`, creating it if needed. The entry cannot be evicted while
+    /// the returned lock file is open.
     pub(super) fn ensure(&self, name: &str, recipe: &Recipe) -> Result<(PathBuf, File), ExecError> {
         let entry = Entry::new(&self.0, name);
         let lock_error = file_error(&entry.lock_path);
@@ -89,7 +93,8 @@ impl HostCache {
             let lock = self.with_room(|| entry.open_lock().map_err(&lock_error))?;
             lock.lock_shared().map_err(&lock_error)?;
 
-            // An entry that is only in doubt cannot be replaced while a program uses it.
+            // An unverified entry cannot be replaced while a program is using it, so accept it
+            // eventually.
             let accepts_doubt = is_repaired || attempts >= LOCK_ATTEMPTS;
             let is_ready = match entry.state(recipe) {
                 EntryState::Sealed => true,
@@ -102,7 +107,8 @@ impl HostCache {
             }
 
             lock.unlock().map_err(&lock_error)?;
-            // Not `lock`: another process may make the folder now, and then hold the shared lock for as long as it runs.
+            // Do not block on the lock: another process may create the entry now, and then hold the
+            // shared lock for as long as it runs.
             if lock.try_lock().is_err() || !entry.has_lock_file(&lock) {
                 attempts += 1;
                 std::thread::sleep(LOCK_INTERVAL);
@@ -119,7 +125,7 @@ impl HostCache {
         }
     }
 
-    /// Whether this is one of the host's caches, and not a temporary folder.
+    /// Returns whether this is one of the host's caches rather than a temporary folder.
     pub(super) fn is_persistent(&self) -> bool {
         CacheRoot::containing(&self.0).is_some()
     }
@@ -132,13 +138,14 @@ impl HostCache {
         self.retry_if_full(write, || ())
     }
 
-    /// `undo` deletes what a failed `write` has left.
+    /// Like [`Self::write_with_eviction`], but calls `undo` to clean up after each failed `write`.
     fn retry_if_full<T, E: ToString>(
         &self,
         write: impl Fn() -> Result<T, E>,
         undo: impl Fn(),
     ) -> Result<T, E> {
-        // The size is not known in advance. The second attempt gets three times the room, and the last one all there is.
+        // The size is not known in advance. The second attempt gets three times the space, and the
+        // last gets all that can be freed.
         let mut factors = [3, u64::MAX].into_iter();
         loop {
             let error = match write() {
@@ -165,12 +172,12 @@ impl HostCache {
         }
     }
 
-    /// Evicts entries until `bytes` are free. Returns whether it has evicted any.
+    /// Evicts entries until `bytes` are free. Returns whether anything was evicted.
     fn evict_until_free(&self, bytes: u64) -> bool {
         CacheRoot::containing(&self.0).is_some_and(|root| root.evict_until_free(&self.0, bytes))
     }
 
-    /// The caller holds the entry's exclusive lock.
+    /// Creates and seals an entry. The caller must hold its exclusive lock.
     fn create(&self, entry: &Entry, recipe: &Recipe) -> Result<(), ExecError> {
         entry.delete_files().map_err(file_error(&entry.folder))?;
         self.make_room();
@@ -182,7 +189,7 @@ impl HostCache {
         self.retry_if_full(make, || drop(entry.delete_files()))
     }
 
-    /// Seals or replaces an entry of an earlier release. The caller holds its exclusive lock.
+    /// Seals or replaces an entry from an earlier release. The caller must hold its exclusive lock.
     fn adopt(&self, entry: &Entry, recipe: &Recipe) -> Result<(), ExecError> {
         let failed = file_error(&entry.folder);
         match (recipe.inspect)(&entry.folder) {
@@ -192,7 +199,8 @@ impl HostCache {
                 self.create(entry, recipe)
             }
             Integrity::Unknown => {
-                // Its source may be out of reach now, so the old copy stays until there is a new one.
+                // The entry's source may no longer be reachable, so keep the old copy until the new
+                // one exists.
                 let backup = entry.backup();
                 delete_changes(&backup).map_err(&failed)?;
                 fs::rename(&entry.folder, &backup).map_err(&failed)?;
@@ -215,8 +223,9 @@ impl HostCache {
     }
 }
 
-/// Whether an error quotes ENOSPC or EDQUOT. uv, pip and podman have no exit code for these, and delete their partial files
-/// before they exit, so the C library's wording is the only evidence.
+/// Returns whether an error mentions ENOSPC or EDQUOT. uv, pip and podman have no exit code for
+/// these, and delete their partial files before they exit, so the C library's wording is the only
+/// evidence.
 fn reports_full_disk(error: &impl ToString) -> bool {
     let text = error.to_string().to_lowercase();
     ["no space left on device", "disk quota exceeded", "(os error 122)"]

@@ -1,6 +1,9 @@
-//! With roles on, `cluster exec` runs twice. First it has the rights and the variables of the worker, and fetches data and
-//! models. Then it replaces itself by one that has neither, nor the keys of the store. Only that one gets the user's
-//! variables, installs packages and unpacks images.
+//! Drops the worker's privileges before a user's program starts.
+//!
+//! With roles enabled, `cluster exec` runs in two stages. The first has the worker's permissions
+//! and variables, and fetches data and models. It then replaces itself with a second stage that has
+//! neither of those, nor the store keys. Only the second stage gets the user's variables, installs
+//! packages and unpacks images.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,55 +34,56 @@ const KEY_FILE: &str = "key";
 const CA_FILE: &str = "ca.pem";
 const SDK_FILE: &str = "sagemaker.yaml";
 
-/// What the first `cluster exec` needs.
+/// The settings for the first stage of `cluster exec`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Confinement {
-    /// The file of `cluster`.
+    /// The path of the `cluster` binary.
     pub(crate) program: PathBuf,
     pub(crate) reach: Reach,
-    /// Absent: the program has the worker's user.
+    /// `None` if the program runs as the worker's user.
     pub(crate) jail: Option<Jail>,
-    /// The variables of the worker that the program does not inherit.
+    /// The worker's variables that the program must not inherit.
     pub(crate) withheld: Vec<String>,
-    /// Where it runs.
+    /// The program's working folder.
     pub(crate) folder: Option<PathBuf>,
 }
 
-/// A folder like that of `cluster login`, with the credentials of a task.
+/// A task's credentials, written to a folder like the one that `cluster login` creates.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Client {
     pub(crate) folder: PathBuf,
-    /// The file of `cluster`.
+    /// The path of the `cluster` binary.
     pub(crate) program: PathBuf,
     pub(crate) coordinators: Vec<Address>,
-    /// That of the worker's tunnel to the coordinators.
+    /// The URL of the worker's tunnel to the coordinators.
     pub(crate) url: String,
     pub(crate) key: String,
     /// The cluster's certificate authority.
     pub(crate) ca: Option<String>,
-    /// The address of the files for which its project names no place.
+    /// The URI for files for which the project specifies no location.
     pub(crate) files: String,
 }
 
 impl Confinement {
-    /// Keeps what this process fetches to the addresses of the project.
+    /// Restricts this process to fetching from the project's own locations.
     pub(super) fn limit(&self, plan: &ExecPlan) -> Result<(), StoreError> {
         store::reach::limit(self.reach.clone());
         let store = plan.store.uri.strip_prefix("file://").map(Path::new);
-        // The leader cannot see whether a path is a link.
+        // Check local paths here, because the leader cannot see whether they are symlinks.
         let is_checked = |path: &str| !is_stored_data(Path::new(path), store);
         let uris = plan.channels.values();
         uris.filter(|uri| uri.strip_prefix("file://").is_some_and(is_checked))
             .try_for_each(|uri| store::reach::check(&self.reach, uri))
     }
 
-    /// Replaces this process by the second one.
+    /// Replaces this process with the second stage.
     pub(super) fn hand_over(&self, plan: &ExecPlan, fetched: Fetched) -> io::Result<Infallible> {
         let mut command = Command::new(&self.program);
         command.arg("exec").env_remove(SCRATCH_VARIABLE);
         for name in &self.withheld {
             command.env_remove(name);
         }
+
         let mut folder = self.folder.clone();
         match &self.jail {
             Some(jail) => {
@@ -93,16 +97,19 @@ impl Confinement {
                 command.envs(own.into_iter().flatten());
             }
         }
-        // The worker has chosen the GPUs.
+
+        // The user's variables must not override the worker's choice of GPUs.
         let is_free =
             |name: &str| !DEVICE_VARIABLES.contains(&name) || std::env::var_os(name).is_none();
         command.envs(plan.environment.iter().filter(|(name, _)| is_free(name)));
         command.envs(api::outside::variables(|name| plan.environment.contains_key(name)));
+
         if let Some(folder) = folder {
             let failed =
                 |error: io::Error| io::Error::other(format!("`{}`: {error}", folder.display()));
             std::env::set_current_dir(&folder).map_err(failed)?;
         }
+
         let second = ExecPlan {
             confinement: None,
             store: StoreSection::default(),
@@ -116,7 +123,8 @@ impl Confinement {
     }
 
     fn become_user(&self, jail: &Jail, plan: &ExecPlan, fetched: &Fetched) -> io::Result<()> {
-        // Any other path is one that the user has named, and must be able to open.
+        // Expose only data that the worker provides. Any other path was named by the user, who must
+        // be able to open it.
         let is_ours = |name: &String, path: &Path| {
             let named = plan.channels.get(name).and_then(|uri| uri.strip_prefix("file://"));
             named.map(Path::new) != Some(path) || is_stored_data(path, jail.store.as_deref())
@@ -124,6 +132,7 @@ impl Confinement {
         let data = fetched.channels.iter().filter(|(name, path)| is_ours(name, path));
         let data = data.map(|(_, path)| path).chain(&fetched.model).chain(&plan.models);
         let data: Vec<PathBuf> = data.chain([&self.program]).cloned().collect();
+
         jail.enter(&data)?;
         if jail.is_private() {
             hide_processes()?;
@@ -131,18 +140,21 @@ impl Confinement {
         if let Some(network) = &plan.network {
             network.provide_device()?;
         }
-        // Programs open these pipes again, for example as `/dev/stdout`.
+
+        // Give these pipes to the user, because programs reopen them, for example as `/dev/stdout`.
         for pipe in [1, 2].into_iter().chain(plan.replica.as_ref().map(|replica| replica.pipe)) {
             let path = format!("/proc/self/fd/{pipe}");
             if is_unnamed_pipe(Path::new(&path)) {
                 chown(path, Some(jail.user.id), None)?;
             }
         }
+
         jail.user.assume()
     }
 }
 
-/// A confined replica chooses the pipes of its programs, and could pass a named pipe of the host.
+/// Returns whether a descriptor is an anonymous pipe. A confined replica chooses its programs'
+/// pipes, and could pass a named pipe from the host.
 fn is_unnamed_pipe(descriptor: &Path) -> bool {
     fs::read_link(descriptor).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:"))
 }
@@ -156,11 +168,12 @@ impl Client {
         self.folder.join(SDK_FILE)
     }
 
-    /// `client.json` is read by `frontends/cli/src/context.rs`.
+    /// Writes the folder. `frontends/cli/src/context.rs` reads the `client.json` in it.
     pub(super) fn write(&self) -> io::Result<()> {
         fs::create_dir_all(self.folder.join("bin"))?;
-        // The processes of a replica share the folder.
+        // The link may already exist, because a replica's processes share the folder.
         let _ = symlink(&self.program, self.folder.join("bin/cluster"));
+
         let tls = TlsSection { ca: self.ca_file().unwrap_or_default(), ..TlsSection::default() };
         let client = json!({
             "coordinators": self.coordinators, "tls": tls, "http": self.url, "store_uri": "", "pid": 0,
@@ -171,6 +184,7 @@ impl Client {
             ("client.json", client.to_string()),
             (SDK_FILE, sdk_settings(Some(&self.files))),
         ];
+
         for (name, text) in files.into_iter().chain(self.ca.clone().map(|ca| (CA_FILE, ca))) {
             let draft = self.folder.join(format!("{name}.{}", std::process::id()));
             let file = fs::File::options()

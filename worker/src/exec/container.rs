@@ -1,8 +1,9 @@
-//! Runs a program among the files of an image: the process moves into them and stays the worker's own. So its limits,
-//! signals, network and exit code are those of any program, and no container runtime is needed.
+//! Runs a program inside an image's file system, without a container runtime. The process switches
+//! its root to the image but stays the worker's child, so its limits, signals, network and exit
+//! code work as for any other program.
 //!
-//! The image itself does not change: what programs write to it goes to a folder of each process (an overlay). Every
-//! program has the rights of the worker's user. In there, this user has the name that the image gives it.
+//! The image itself never changes: writes go to a per-process overlay folder. The program has the
+//! permissions of the worker's user, who appears inside as the image's user.
 
 pub(super) mod deletion;
 
@@ -27,38 +28,37 @@ use super::user::ImageUser;
 use super::{ExecError, file_error};
 use crate::host::network::HOST_MEMORY;
 
-/// What the program sees of this host besides its own folders.
+/// The host paths that the program sees in addition to its own folders.
 const HOST_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/etc/hosts", "/etc/resolv.conf"];
-/// For images that set no PATH; the same as Docker's.
+/// Docker's default, for images that set no `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// An image and what the program needs besides it.
+/// An image and the settings for running a program in it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Container {
     pub(crate) image: Image,
     pub(crate) start: Start,
-    /// For the files that the program changes in the image.
+    /// The overlay folder for files that the program changes in the image.
     pub(crate) changes: PathBuf,
-    /// Whether it can write only to its own folders and `/tmp`.
+    /// Whether the program can write only to its own folders and `/tmp`.
     pub(crate) is_read_only: bool,
-    /// Folders that it sees at the same paths.
+    /// Host folders that are mounted at the same paths.
     pub(crate) folders: Vec<PathBuf>,
-    /// The variables that it gets, besides those of the image.
+    /// Variables to set on top of the image's own.
     pub(crate) environment: BTreeMap<String, String>,
 }
 
-/// What the program gets from the image.
+/// How to start the program once this process is inside the image.
 pub(super) struct Entered {
     pub(super) argv: Vec<String>,
-    /// Where it runs; absent: in the folder of the command.
+    /// The working folder, or `None` to stay in the command's folder.
     pub(super) folder: Option<PathBuf>,
     pub(super) environment: BTreeMap<String, OsString>,
-    /// The id of the image.
     pub(super) image: String,
 }
 
 impl Container {
-    /// Replaces the files that this process sees by those of the image. It still sees `data`.
+    /// Switches this process's root to the image, keeping `data_paths` visible.
     pub(super) fn enter<'a>(
         &'a self,
         argv: &[String],
@@ -69,21 +69,25 @@ impl Container {
         let wrong = |problem| ExecError::Image { image: self.image.name.clone(), problem };
         let user = image.config.user.as_deref().unwrap_or_default();
         let user = ImageUser::find(&image.files, user).map_err(wrong)?;
+
         delete_changes(&self.changes).map_err(file_error(&self.changes))?;
         let driver = Driver::find();
         for folder in &self.folders {
             fs::create_dir_all(folder).map_err(file_error(folder))?;
         }
+
         let same = |path: &PathBuf| (path.clone(), path.clone());
         let host_paths = HOST_PATHS.map(PathBuf::from);
-        // Otherwise it is the worker's folder, which would hide what the image has there.
+        // In the other modes, the current folder is the worker's, and mounting it would hide the
+        // image's files there.
         let has_folder = matches!(self.start, Start::Command | Start::Implied | Start::Script);
         let folders: Vec<&PathBuf> = self.folders.iter().chain(data).collect();
         let folders = folders.into_iter().chain(has_folder.then_some(&here)).chain(&host_paths);
         let seen = folders.map(same).chain(driver.iter().flat_map(Driver::mounts));
-        // Links are followed now, because they lead elsewhere in the image.
+        // Resolve symlinks now, because they would point elsewhere inside the image.
         let seen = seen.filter_map(|(from, to)| Some((from.canonicalize().ok()?, to)));
         let seen: Vec<_> = seen.filter(|(_, to)| to.parent().is_some()).collect();
+
         self.mount(&image.files, user.ids, &seen).map_err(|(step, error)| {
             let hint = match error {
                 Errno::EPERM | Errno::EACCES | Errno::ENOSPC => {
@@ -93,12 +97,14 @@ impl Container {
             };
             wrong(format!("cannot {step}: {error}{hint}"))
         })?;
+
         if has_folder {
             std::env::set_current_dir(&here).map_err(file_error(&here))?;
         }
         if self.start == Start::Script {
             copy_over(&here, Path::new(CODE)).map_err(file_error(Path::new(CODE)))?;
         }
+
         let of_image = image.config.env.as_deref().unwrap_or_default();
         let mut environment: BTreeMap<String, OsString> = [("PATH", PATH), ("HOME", &*user.home)]
             .into_iter()
@@ -107,7 +113,7 @@ impl Container {
             .collect();
         let devices = DEVICE_VARIABLES.map(|name| Some((name.to_owned(), std::env::var_os(name)?)));
         environment.extend(devices.into_iter().flatten());
-        // It depends on the host's driver, but the image's own choice counts more.
+        // This variable depends on the host's driver, but the image's own value takes precedence.
         if let Some(value) = std::env::var_os(HOST_MEMORY) {
             environment.entry(HOST_MEMORY.to_owned()).or_insert(value);
         }
@@ -115,6 +121,7 @@ impl Container {
         if driver.is_some() {
             Driver::announce(&mut environment);
         }
+
         let find = |name: &str| find_program(environment.get("PATH")?, name);
         let (argv, folder) = self.start.line(argv, &image.config, &find);
         if argv.is_empty() {
@@ -124,10 +131,11 @@ impl Container {
             };
             return Err(wrong(format!("it names no program: {how}")));
         }
+
         Ok(Entered { argv, folder, environment, image: image.id })
     }
 
-    /// Forbids the program to write to the image, if it was asked for.
+    /// Makes the image read-only, if that was requested.
     pub(super) fn protect(&self) -> Result<(), ExecError> {
         if !self.is_read_only {
             return Ok(());
@@ -138,8 +146,9 @@ impl Container {
         })
     }
 
-    /// `user`: what the program sees as its own user and group. `seen`: paths of the host, and where it sees them.
-    /// Returns what failed, and why.
+    /// Mounts the image as the new root. `user` is the uid and gid that the program sees, and
+    /// `mounts` maps host paths to paths in the image. On failure, returns the failed step and its
+    /// error.
     fn mount(
         &self,
         files: &Path,
@@ -150,16 +159,20 @@ impl Container {
             let step = step.to_owned();
             move |error| (step, error)
         };
+
         namespace::enter(Some(user)).map_err(at("create a mount namespace"))?;
         let root = self.changes.join("root");
         fs::create_dir_all(&root).map_err(errno).map_err(at("create its folders"))?;
         namespace::overlay(files, &self.changes, &root).map_err(at("mount an overlay"))?;
-        // Where the host's files are during the setup. An image cannot know this name, and have links that lead there.
+
+        // The old root gets a random name during setup, so that an image cannot contain symlinks
+        // into it.
         let name = random_hex::<16>().map_err(|_| ("choose a name".to_owned(), Errno::EAGAIN))?;
         let host = &Path::new("/").join(&name);
         fs::create_dir(root.join(&name)).map_err(errno).map_err(at("create its folders"))?;
         pivot_root(&root, &root.join(&name)).map_err(at("change the root folder"))?;
         std::env::set_current_dir("/").map_err(errno).map_err(at("change the folder"))?;
+
         if self.is_read_only {
             let temporary = Path::new("/tmp");
             let mounted = fs::create_dir_all(temporary).map_err(errno).and_then(|()| {
@@ -167,19 +180,21 @@ impl Container {
             });
             mounted.map_err(at("mount `/tmp`"))?;
         }
+
         for (from, to) in seen {
             let from = host.join(from.strip_prefix("/").unwrap_or(from));
             let shown = make_place(to, from.is_dir()).map_err(errno).and_then(|()| bind(&from, to));
             shown.map_err(at(&format!("mount `{}`", to.display())))?;
         }
+
         umount2(host, MntFlags::MNT_DETACH).map_err(at("hide the host's files"))?;
-        // It is empty now.
+        // The old root's mount point is empty now.
         let _ = fs::remove_dir(host);
         Ok(())
     }
 }
 
-/// Creates what something is mounted on. Images may have something else there.
+/// Creates a file or folder to mount on, replacing anything of the wrong type in the image.
 fn make_place(path: &Path, is_folder: bool) -> io::Result<()> {
     if is_folder {
         return fs::create_dir_all(path).or_else(|_| {
@@ -187,6 +202,7 @@ fn make_place(path: &Path, is_folder: bool) -> io::Result<()> {
             fs::create_dir_all(path)
         });
     }
+
     if !path.is_file() {
         fs::create_dir_all(path.parent().unwrap_or(path))?;
         let _ = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path));

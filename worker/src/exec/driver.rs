@@ -1,5 +1,5 @@
-//! The parts of NVIDIA's driver that an image needs. They must be the host's, because they belong to its kernel module.
-//! The devices come with the host's `/dev`.
+//! Makes the host's NVIDIA driver available inside an image. The driver's files must come from the
+//! host, because they have to match its kernel module. The devices come with the host's `/dev`.
 //!
 //! Source: the capabilities `utility`, `compute` and `video` of libnvidia-container (`src/nvc_info.c`).
 
@@ -12,7 +12,6 @@ use std::process::Command;
 
 use super::start::find_program;
 
-/// The beginnings of the names of the libraries.
 const LIBRARIES: [&str; 20] = [
     "libcuda.so",
     "libcudadebugger.so",
@@ -35,7 +34,7 @@ const LIBRARIES: [&str; 20] = [
     "libnvidia-tileiras.so",
     "libvdpau_nvidia.so",
 ];
-/// Without this one, no program finds a GPU.
+/// No program can find a GPU without this library.
 const CUDA: &str = "libcuda.so.1";
 const PROGRAMS: [&str; 4] =
     ["nvidia-smi", "nvidia-debugdump", "nvidia-cuda-mps-control", "nvidia-cuda-mps-server"];
@@ -46,9 +45,9 @@ const SAME_PATHS: [&str; 4] = [
     "/tmp/nvidia-mps",
     "/usr/lib/wsl/drivers",
 ];
-/// Where the program finds the libraries and programs.
+/// Where the driver's libraries and tools are mounted in the image.
 const FOLDER: &str = "/.cohort-driver";
-/// The first names the GPUs that the program may use.
+/// The GPU selection variables. The first one lists the GPUs that the program may use.
 pub(super) const DEVICE_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
@@ -64,6 +63,7 @@ impl Driver {
             let output = Command::new(name).args(words).env("PATH", &path).output();
             output.map(|output| output.stdout).unwrap_or_default()
         };
+
         let mut files = select_libraries(&String::from_utf8_lossy(&run("ldconfig", &["-p"])));
         if !files.iter().any(|file| file.ends_with(CUDA)) {
             // Kubernetes and NixOS keep the driver in a folder of its own.
@@ -80,23 +80,25 @@ impl Driver {
             files = beside.map(|file| file.path()).collect();
         }
         files.extend(PROGRAMS.iter().filter_map(|name| find_program(OsStr::new(&path), name)));
-        // CUDA creates this device at its first use, with a program that does not work in the image.
+
+        // CUDA would create this device on first use, but with a helper that does not work inside
+        // the image.
         if !Path::new("/dev/nvidia-uvm").exists() {
             run("nvidia-modprobe", &["--unified-memory", "--create-nvidia-device-file=0"]);
         }
         Some(Self(files))
     }
 
-    /// Paths of the host, and where the program sees them. Some may not exist.
+    /// Returns `(host path, path in the image)` pairs. Some host paths may not exist.
     pub(super) fn mounts(&self) -> impl Iterator<Item = (PathBuf, PathBuf)> {
         let inside = |path: &Path| Path::new(FOLDER).join(path.file_name().unwrap_or_default());
         let files = self.0.iter().map(move |path| (path.clone(), inside(path)));
         files.chain(SAME_PATHS.map(|path| (path.into(), path.into())))
     }
 
-    /// Makes the programs of the image find the driver. This process is in the image.
+    /// Adds the driver to the library and program search paths. Call this after entering the image.
     pub(super) fn announce(environment: &mut BTreeMap<String, OsString>) {
-        // First, because the image may have libraries of another version.
+        // Put the driver first, because the image may have libraries of another version.
         for name in [LIBRARY_PATH, "PATH"] {
             let mut all = OsString::from(FOLDER);
             if let Some(own) = environment.get(name).filter(|own| !own.is_empty()) {
@@ -105,9 +107,12 @@ impl Driver {
             }
             environment.insert(name.into(), all);
         }
-        // Compilers such as Triton link with this name. It may be there already.
+
+        // Compilers such as Triton link against this name. The link may already exist.
         let _ = symlink(CUDA, Path::new(FOLDER).join("libcuda.so"));
-        // For programs that replace the variable, or ask `ldconfig`. Not every image has it.
+
+        // Also update the loader cache, for programs that override the variable or query
+        // `ldconfig`. Not every image has one.
         if fs::write("/etc/ld.so.conf.d/00-cohort-driver.conf", format!("{FOLDER}\n")).is_ok() {
             let _ = Command::new("/sbin/ldconfig").arg("-X").output();
         }
@@ -118,13 +123,15 @@ fn is_library(name: &str) -> bool {
     LIBRARIES.iter().any(|library| name.starts_with(library))
 }
 
-/// Selects them from lines such as `libcuda.so.1 (libc6,x86-64) => /usr/lib/x86_64-linux-gnu/libcuda.so.1`.
+/// Selects the driver's libraries from `ldconfig -p` lines such as `libcuda.so.1 (libc6,x86-64) =>
+/// /usr/lib/x86_64-linux-gnu/libcuda.so.1`.
 fn select_libraries(known: &str) -> Vec<PathBuf> {
     let mut selected = BTreeMap::new();
     for line in known.lines() {
         let Some((head, path)) = line.trim().split_once(" => ") else { continue };
         let (name, kind) = head.split_once(' ').unwrap_or_default();
-        // Not those for 32 bits, nor the CUDA toolkit's, which are only for linking. The loader takes the first of a name.
+        // Skip 32-bit libraries and the CUDA toolkit's link-time stubs. Like the loader, keep the
+        // first library of each name.
         if is_library(name) && kind.contains("64") && !path.contains("/stubs/") {
             selected.entry(name).or_insert(path);
         }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -16,6 +16,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::{fs, io, thread};
 
+use api::exec::Replica;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, raise};
@@ -24,7 +25,6 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, SockaddrStorage, bind, connect, getsockname,
     getsockopt, setsockopt, socket,
 };
-use serde::{Deserialize, Serialize};
 
 use super::seccomp::{Call, Calls, end_with_parent};
 
@@ -33,23 +33,24 @@ const USUAL_PORT: u16 = 8080;
 /// Variables that name the port.
 const PORT_VARIABLES: [&str; 2] = ["SAGEMAKER_BIND_TO_PORT", "PORT"];
 
-/// What a replica adds to the plan of its program.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Replica {
-    /// An inherited pipe. When the program starts, it gets two bytes: the port of a server, or 0.
-    pub(super) pipe: RawFd,
-    /// Whether the program answers HTTP requests itself.
-    is_server: bool,
+/// Starts a program for a replica.
+pub(super) trait ReplicaLauncher {
+    /// For a server that will be isolated: the port of the host at which its replica reaches it.
+    fn door(&self) -> Option<io::Result<TcpListener>>;
+
+    /// Runs the program, and ends as it does. Returns why it cannot be started.
+    fn run(&self, command: Command, door: Option<TcpListener>) -> io::Error;
+
+    /// Tells the replica that the program starts, and on which port it listens.
+    fn report(&self, port: u16);
 }
 
-impl Replica {
-    /// For a server that will be isolated: the port of the host at which its replica reaches it.
-    pub(super) fn door(&self) -> Option<io::Result<TcpListener>> {
+impl ReplicaLauncher for Replica {
+    fn door(&self) -> Option<io::Result<TcpListener>> {
         self.is_server.then(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
     }
 
-    /// Runs the program, and ends as it does. Returns why it cannot be started.
-    pub(super) fn run(&self, mut command: Command, door: Option<TcpListener>) -> io::Error {
+    fn run(&self, mut command: Command, door: Option<TcpListener>) -> io::Error {
         if !self.is_server {
             self.report(0);
             return command.exec();

@@ -24,8 +24,9 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-pub use self::gpus::test_first_gpu;
 pub(crate) use self::gpus::{FirstUse, GpuTest};
+pub use self::gpus::{GpuTestError, test_first_gpu};
+pub use self::self_test::SelfTestError;
 use crate::host::store_check::StoreCheck;
 use crate::tasks::ledger::Ledger;
 

@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 
 use api::config::StoreSection;
+use api::exec::ExecPlan;
 use api::protocol::session::MESSAGE_BYTES_MAX;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -29,9 +30,7 @@ use store::broker::{Desk, Reply, Request, Rights};
 use crate::descriptors::{receive, send};
 use crate::tasks::process::input_of;
 
-/// What a replica may change in the plan of a program. Only the project's user acts on these.
-const CHOSEN: [&str; 3] = ["argv", "opt_ml", "replica"];
-/// The variables that it may set to a number. The first is that of a file which the program inherits.
+/// The variables that a replica may set to a number. The first is that of a file which the program inherits.
 const VARIABLES: [&str; 2] = ["COHORT_SOCKET", "COHORT_MANY"];
 
 /// The confined process's end of the shared socket.
@@ -48,7 +47,7 @@ pub(super) struct Duties {
     /// The file of `cluster`.
     pub(super) program: PathBuf,
     /// The inputs of `cluster exec` for the programs of a replica.
-    pub(super) plans: Vec<Value>,
+    pub(super) plans: Vec<ExecPlan>,
 }
 
 impl Duties {
@@ -134,17 +133,20 @@ fn ask(request: &Request, files: &[RawFd]) -> io::Result<Reply> {
 /// Starts `cluster exec` with one of the worker's plans. `files`: its two outputs, the pipe of its replica if `asked` has
 /// one, and its socket if the `variables` have one.
 fn start(
-    (program, plans): &(PathBuf, Vec<Value>),
-    asked: &Value,
+    (program, plans): &(PathBuf, Vec<ExecPlan>),
+    asked: &ExecPlan,
     variables: Vec<(String, String)>,
     mut files: impl Iterator<Item = File>,
 ) -> io::Result<Reply> {
     let wrong = || io::Error::other("the worker has not planned this program");
-    let is_meant = |plan: &&Value| ["label", "model"].iter().all(|it| plan[it] == asked[it]);
+    let is_meant = |plan: &&ExecPlan| plan.label == asked.label && plan.model == asked.model;
     let mut plan = plans.iter().find(is_meant).ok_or_else(wrong)?.clone();
-    for name in CHOSEN {
-        plan[name] = asked[name].clone();
-    }
+
+    // A replica may change only these fields. Only the project's user acts on them.
+    plan.argv.clone_from(&asked.argv);
+    plan.opt_ml.clone_from(&asked.opt_ml);
+    plan.replica.clone_from(&asked.replica);
+
     let (mut command, mut inherited) = (Command::new(program), Vec::new());
     let mut next = || files.next().ok_or_else(wrong);
     command.arg("exec").stdout(next()?).stderr(next()?);
@@ -154,8 +156,8 @@ fn start(
         inherited.push(file);
         Ok::<_, io::Error>(number)
     };
-    if let Some(replica) = plan["replica"].as_object_mut() {
-        replica.insert("pipe".into(), inherit()?.into());
+    if let Some(replica) = &mut plan.replica {
+        replica.pipe = inherit()?;
     }
     for (name, value) in variables {
         let number = match VARIABLES.iter().position(|known| *known == name).ok_or_else(wrong)? {
@@ -165,7 +167,7 @@ fn start(
         command.env(name, number.to_string());
     }
     command.envs(api::outside::variables(|_| true));
-    command.stdin(input_of(plan.to_string().as_bytes())?);
+    command.stdin(input_of(&serde_json::to_vec(&plan)?)?);
     let pass_on = move || -> io::Result<()> {
         for file in &inherited {
             fcntl(file, FcntlArg::F_SETFD(FdFlag::empty()))?;

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use api::Generation;
 use api::TaskId;
+use api::exec::ModelPlans;
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::session::{Assignment, RankOrder};
 use api::protocol::tenant::Reach;
@@ -27,7 +28,6 @@ use nix::sys::stat::{Mode, umask};
 use nix::sys::statvfs::{FsFlags, fstatvfs};
 use nix::unistd::{AccessFlags, Gid, access, setgid};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use store::broker::Rights;
 use store::reach::{addresses_of, check, keys_of};
 
@@ -116,11 +116,7 @@ impl Plan {
             writes_buckets,
             settings: tls.chain([&store.s3.ca_bundle]).cloned().collect(),
         };
-        let mut plans = match exec.clone() {
-            Some(Value::Array(plans)) => plans,
-            plan => Vec::from_iter(plan),
-        };
-        plans.retain(Value::is_object);
+        let plans = exec.clone().map(ModelPlans::into_plans).unwrap_or_default();
         let is_kept = |name: &str| {
             is_set(name)
                 || is_inherited(name)
@@ -198,7 +194,7 @@ impl Plan {
     fn prepare(&mut self) -> io::Result<Vec<PathBuf>> {
         let Self { jail, duties, .. } = self;
         let mut data = vec![duties.program.clone()];
-        for models in duties.plans.iter().filter_map(|plan| plan["models"].as_str()) {
+        for models in duties.plans.iter().filter_map(|plan| plan.models.as_deref()) {
             fs::create_dir_all(models)?;
             chown(models, Some(jail.user.id), Some(jail.user.group))?;
             jail.writable.push(models.into());

@@ -1,4 +1,4 @@
-//! The checks of a job: its settings against each other, and against the schema of its algorithm.
+//! Validates a job's settings against each other and against its algorithm's schema.
 
 use super::{
     Batch, CheckpointPolicy, DeviceKind, Divergence, Elastic, Evaluate, JobError, JobSpec,
@@ -8,7 +8,7 @@ use crate::schema::{AlgorithmSchema, Engine};
 use crate::units::Span;
 use crate::{channel, document};
 
-/// Shortest `stop.max_wait`: it also takes some time to start a job on free slots.
+/// The lower bound of `stop.max_wait`. Starting a job takes some time even when slots are free.
 const MAX_WAIT_MIN: Span = Span::seconds(1);
 
 impl JobSpec {
@@ -16,6 +16,7 @@ impl JobSpec {
     pub fn validate(&self) -> Result<(), JobError> {
         let fail = |message: String| Err(JobError::Disagreement(message));
         let (ranks, lanes) = (self.resources.ranks.max(), self.batch.lanes.get());
+
         if let Ranks::Elastic(Elastic { min, max }) = self.resources.ranks
             && min > max
         {
@@ -27,12 +28,15 @@ impl JobSpec {
         {
             return fail("resources.precision = \"tf32\" needs resources.device = \"cuda\"; the processor has \"f32\" and \"bf16\"".into());
         }
+
         let global = self.batch.global.get();
         if lanes > LANES_MAX {
             return fail(format!("batch.lanes = {lanes}, expected at most {LANES_MAX}"));
         }
+
         self.queue.check().map_err(|error| JobError::Disagreement(format!("[queue]: {error}")))?;
         self.parallel.check(self.resources.ranks).map_err(JobError::Disagreement)?;
+
         let per_data_rank = self.parallel.ranks_with_same_samples();
         if ranks / per_data_rank > lanes && self.parallel.plan == Planning::Manual {
             let most = lanes * per_data_rank;
@@ -41,11 +45,13 @@ impl JobSpec {
                  different samples need at least one lane each. Use at most {most} ranks, or more lanes"
             ));
         }
+
         if !global.is_multiple_of(lanes) {
             return fail(format!(
                 "batch.global = {global} is not a multiple of batch.lanes = {lanes}"
             ));
         }
+
         let (per_lane, microbatch) = (global / lanes, self.batch.microbatch_size());
         if !per_lane.is_multiple_of(microbatch) {
             return fail(format!(
@@ -53,6 +59,7 @@ impl JobSpec {
                  lane (batch.global = {global} / batch.lanes = {lanes})"
             ));
         }
+
         let CheckpointPolicy { every_steps, keep_every_steps, .. } = self.checkpoint;
         if let Some(KeepBest { metric, .. }) = &self.checkpoint.keep_best {
             let evaluations = self.evaluate.every_steps;
@@ -71,6 +78,7 @@ impl JobSpec {
                 ));
             }
         }
+
         if keep_every_steps > 0
             && (every_steps == 0 || !keep_every_steps.is_multiple_of(every_steps))
         {
@@ -79,6 +87,7 @@ impl JobSpec {
                  checkpoint.every_steps = {every_steps}"
             ));
         }
+
         if self.stop.max_steps == Some(0) || self.stop.max_epochs == Some(0) {
             return fail("stop.max_steps and stop.max_epochs must be at least 1".into());
         }
@@ -88,11 +97,12 @@ impl JobSpec {
                  takes some time to start a job. Remove the line for a job that waits without a limit"
             ));
         }
+
         for (name, channel) in &self.channels {
             channel::check(&channel.uri)
                 .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
         }
-        self.watch().validate().map_err(JobError::Disagreement)
+        self.watch().validate().map_err(|error| JobError::Disagreement(error.to_string()))
     }
 
     /// Adds the default hyperparameters, and checks the job against the algorithm's schema.
@@ -103,7 +113,8 @@ impl JobSpec {
         self.check_best_metric(schema)
     }
 
-    /// A neural network needs an end. Other algorithms refuse the settings that only a network has.
+    /// Checks that a neural network has a stop condition, and that other algorithms use no
+    /// network-only settings.
     fn check_engine(
         &self,
         AlgorithmSchema { name, engine, .. }: &AlgorithmSchema,
@@ -117,6 +128,7 @@ impl JobSpec {
                 }
             };
         }
+
         let is_learner = *engine == Engine::Learner;
         let settings = [
             ("batch.global", batch.global != Batch::default().global),
@@ -133,6 +145,7 @@ impl JobSpec {
                     != self.parallel,
             ),
         ];
+
         match settings.into_iter().find(|(_, is_set)| *is_set) {
             Some((key, _)) => Err(format!(
                 "`{name}` does not use {key}: remove it. `cluster algorithms {name}` lists its hyperparameters, \
@@ -145,6 +158,7 @@ impl JobSpec {
     /// Checks that the job reports the metric by which the best checkpoints are kept.
     fn check_best_metric(&self, schema: &AlgorithmSchema) -> Result<(), JobError> {
         let Some(KeepBest { metric, .. }) = &self.checkpoint.keep_best else { return Ok(()) };
+
         let is_validated = self.is_validated();
         let reported = schema.metrics.iter().map(|reported| reported.name.as_str());
         let (validation, others): (Vec<&str>, Vec<&str>) =
@@ -153,6 +167,7 @@ impl JobSpec {
         if available.contains(&metric.as_str()) {
             return Ok(());
         }
+
         let problem = match validation.contains(&metric.as_str()) {
             true => format!(
                 "checkpoint.keep_best.metric = `{metric}`, but the job has no validation data: set \

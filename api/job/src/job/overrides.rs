@@ -1,12 +1,14 @@
-//! The values of `--set`.
+//! Applies `--set KEY=VALUE` overrides to a job.
 
 use super::{JobError, JobSpec};
 use crate::document;
 
-/// Parts of a key, as in a TOML file. Tables that are much deeper overflow the stack.
+/// Maximum number of components in a dotted key, as in a TOML file. Much deeper tables overflow the
+/// stack.
 const DEPTH_MAX: usize = 80;
 
-/// What can change when a job is resumed. After any other change, its checkpoints would not fit.
+/// The sections that may change when a job is resumed. Any other change would invalidate its
+/// checkpoints.
 const RESUMABLE: [&str; 9] = [
     "checkpoint",
     "evaluate",
@@ -20,7 +22,7 @@ const RESUMABLE: [&str; 9] = [
 ];
 
 impl JobSpec {
-    /// This job with other values, to resume it.
+    /// Returns a copy of this job with the overrides applied, for resuming it.
     ///
     /// # Errors
     /// If a value is not valid, or cannot change.
@@ -34,9 +36,11 @@ impl JobSpec {
                 )));
             }
         }
+
         // TOML cannot express every request.
         let mut job = Self { requested: None, ..self.clone() };
-        // The job would still end at its former limit.
+
+        // Setting one limit clears the other, or the job would still end at its previous limit.
         let sets = |key: &str| overrides.iter().any(|text| text.trim().starts_with(key));
         if sets("stop.max_epochs") && !sets("stop.max_steps") {
             job.stop.max_steps = None;
@@ -44,6 +48,7 @@ impl JobSpec {
         if sets("stop.max_steps") && !sets("stop.max_epochs") {
             job.stop.max_epochs = None;
         }
+
         let mut table = toml::Table::try_from(job)
             .map_err(|error| JobError::Disagreement(format!("cannot change the job: {error}")))?;
         apply(&mut table, overrides)?;
@@ -53,15 +58,15 @@ impl JobSpec {
     }
 }
 
-/// Applies the values of `--set` to a job file.
+/// Applies `--set` overrides to a parsed job file.
 ///
 /// # Errors
-/// If one is not KEY=VALUE.
+/// Fails if an override is not of the form KEY=VALUE.
 pub fn apply(table: &mut toml::Table, overrides: &[String]) -> Result<(), JobError> {
     overrides.iter().try_for_each(|text| apply_one(table, text))
 }
 
-/// Applies `a.b=value`. A value that is not valid TOML is a text.
+/// Applies `a.b=value`. A value that is not valid TOML is treated as a string.
 fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
     let malformed = || JobError::Override { text: text.to_owned() };
     let (path, value) = text.split_once('=').ok_or_else(malformed)?;
@@ -70,9 +75,11 @@ fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
         .ok()
         .and_then(|mut parsed| parsed.remove("v"))
         .unwrap_or_else(|| toml::Value::String(value.to_owned()));
+
     let mut keys: Vec<&str> = path.trim().split('.').collect();
     let last =
         keys.pop().filter(|k| !k.is_empty() && keys.len() < DEPTH_MAX).ok_or_else(malformed)?;
+
     let mut target = table;
     for key in keys {
         target = target

@@ -1,4 +1,4 @@
-//! How the work and the state of a job are divided among its ranks.
+//! The `[parallel]` section: how a job's work and state are sharded across its ranks.
 
 use std::num::NonZeroU32;
 
@@ -11,14 +11,14 @@ use crate::retired::Retired;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Determinism {
-    /// No: the result is the same to the last bit, whatever happens to the job.
+    /// The result is bit-for-bit the same, whatever happens to the job.
     #[default]
     Strict,
-    /// Yes, with a warning.
+    /// The job may continue on such hosts, with a warning.
     Relaxed,
 }
 
-/// In which order the stages of a pipeline compute the microbatches.
+/// The order in which pipeline stages compute microbatches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Schedule {
@@ -29,34 +29,34 @@ pub enum Schedule {
     #[default]
     #[serde(rename = "1f1b")]
     OneForwardOneBackward,
-    /// 1F1B with several runs of blocks per rank (Narayanan et al. 2021).
+    /// 1F1B with several chunks of blocks per rank (Narayanan et al. 2021).
     Interleaved,
-    /// 1F1B that computes gradients of weights while it would wait (Qi et al. 2023). At present both kinds
-    /// of gradients are computed together, so it takes as long as 1F1B.
+    /// 1F1B that computes weight gradients in otherwise idle time (Qi et al. 2023). Input and
+    /// weight gradients are currently computed together, so it takes as long as 1F1B.
     ZeroBubble,
 }
 
-/// What the forward pass keeps for the backward pass.
+/// Which activations are recomputed in the backward pass instead of being kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recompute {
-    /// Everything.
+    /// All activations are kept.
     #[default]
     None,
-    /// Of every second block only the input. That block is computed again.
+    /// Every second block keeps only its input, and is recomputed.
     Selective,
-    /// Only the input of each block. The block is computed again.
+    /// Every block keeps only its input, and is recomputed.
     Full,
 }
 
 impl Recompute {
-    /// Whether the block with this number is computed again.
+    /// Returns whether the block at this index is recomputed.
     pub fn includes(self, block: usize) -> bool {
         self == Self::Full || (self == Self::Selective && block % 2 == 1)
     }
 }
 
-/// Who chooses how a job is divided among its ranks.
+/// Who chooses how a job is sharded across its ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Planning {
@@ -67,7 +67,7 @@ pub enum Planning {
     Auto,
 }
 
-/// How the work and the state of a job are divided among its ranks. The ranks form a mesh of `data` ×
+/// How a job's work and state are sharded across its ranks. The ranks form a mesh of `data` ×
 /// `pipeline` × `tensor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -75,20 +75,20 @@ pub struct Parallel {
     /// Who chooses the settings from `data` to `recompute`. A submitted job has the chosen values.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub plan: Planning,
-    /// Number of ranks that compute different samples with the same weights; absent: all that
-    /// `pipeline` and `tensor` leave.
+    /// Number of ranks that compute different samples with the same weights. Defaults to the rank
+    /// count divided by `pipeline` × `tensor`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<NonZeroU32>,
-    /// What the `data` ranks divide among them instead of each having all of it (Rajbhandari et al.
-    /// 2020). 0: nothing; 1: the optimiser's state; 2: also the gradients; 3: also the weights.
+    /// The state that is sharded across the `data` ranks instead of replicated (Rajbhandari et al.
+    /// 2020). 0: nothing; 1: the optimiser state; 2: also the gradients; 3: also the weights.
     pub zero: u8,
     /// Number of stages, each with some of the model's blocks.
     pub pipeline: NonZeroU32,
-    /// In which order the stages compute.
+    /// The order in which the stages compute.
     pub schedule: Schedule,
-    /// Number of ranks that divide each matrix of a layer (Shoeybi et al. 2019).
+    /// Number of ranks across which each weight matrix is sharded (Shoeybi et al. 2019).
     pub tensor: NonZeroU32,
-    /// What the forward pass keeps for the backward pass.
+    /// Which activations are recomputed in the backward pass.
     pub recompute: Recompute,
     /// Whether another rank keeps a copy of the state that only one rank has. Without copies, ranks need
     /// less memory, but the loss of one costs all steps since the last checkpoint.
@@ -118,26 +118,28 @@ impl Default for Parallel {
 }
 
 impl Parallel {
-    /// Number of ranks that compute the same samples, each with a part of the model.
+    /// Returns the number of ranks that compute the same samples, each with a part of the model.
     pub fn ranks_with_same_samples(&self) -> u32 {
         self.pipeline.get().saturating_mul(self.tensor.get())
     }
 
-    /// The place of a rank in its data-parallel group, and its pipeline stage, in a mesh with groups of these sizes.
+    /// Returns a rank's index in its data-parallel group, and its pipeline stage.
     pub fn place(rank: u32, data: u32, tensor: u32) -> (u32, u32) {
         let group = rank / tensor;
         (group % data, group / data)
     }
 
-    /// Checks that so many ranks can form the mesh.
+    /// Checks that this number of ranks can form the mesh.
     pub(super) fn check(&self, ranks: Ranks) -> Result<(), String> {
         if self.plan == Planning::Auto {
             return Ok(());
         }
+
         let Self { data, zero, pipeline, tensor, .. } = self;
         if *zero > 3 {
             return Err(format!("parallel.zero = {zero}, expected 0 to 3"));
         }
+
         let same_samples = self.ranks_with_same_samples();
         if same_samples > ranks.min() {
             return Err(format!(
@@ -145,6 +147,7 @@ impl Parallel {
                  parallel.tensor = {tensor}"
             ));
         }
+
         let Ranks::Fixed(fixed) = ranks else {
             if tensor.get() > 1 {
                 return Err(format!(
@@ -159,6 +162,7 @@ impl Parallel {
                 None => Ok(()),
             };
         };
+
         let fits = match data {
             Some(data) => data.get().checked_mul(same_samples) == Some(fixed.get()),
             None => fixed.get().is_multiple_of(same_samples),
@@ -166,6 +170,7 @@ impl Parallel {
         if fits {
             return Ok(());
         }
+
         let data = data.map_or("any number".to_owned(), |data| format!("parallel.data = {data}"));
         Err(format!(
             "resources.ranks = {fixed} is not {data} × parallel.pipeline = {pipeline} × \

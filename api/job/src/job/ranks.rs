@@ -27,14 +27,14 @@ pub struct Elastic {
 }
 
 impl Ranks {
-    /// Smallest number of ranks.
+    /// Returns the minimum number of ranks.
     pub fn min(self) -> u32 {
         match self {
             Self::Fixed(ranks) | Self::Elastic(Elastic { min: ranks, .. }) => ranks.get(),
         }
     }
 
-    /// Largest number of ranks.
+    /// Returns the maximum number of ranks.
     pub fn max(self) -> u32 {
         match self {
             Self::Fixed(ranks) | Self::Elastic(Elastic { max: ranks, .. }) => ranks.get(),
@@ -45,7 +45,7 @@ impl Ranks {
 impl FromStr for Ranks {
     type Err = String;
 
-    /// "4" or "2..8".
+    /// Parses "4" or "2..8".
     fn from_str(text: &str) -> Result<Self, String> {
         let ranks = match text.split_once("..") {
             None => text.parse().ok().map(Self::Fixed),

@@ -1,47 +1,48 @@
-//! The n-th values of a metric, which reach the record of a workload at once. A search compares its trials by them.
+//! Metric milestones (`marks` in records): selected values of a metric that are written to the
+//! workload's record immediately. A hyperparameter search compares its trials by them.
 
 use serde::{Deserialize, Serialize};
 
-/// Most marks of a workload.
+use super::RuleError;
+
+/// Maximum number of milestones per workload.
 pub const MARKS_MAX: usize = 256;
 
-/// Which values are recorded.
+/// Selects which values of a metric are recorded as milestones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks {
     /// A metric of process 0.
     pub metric: String,
-    /// The places of the values among those of a process, ascending from 1.
+    /// The 1-based positions of the selected values in the process's series, in ascending order.
     pub at: Vec<u64>,
 }
 
 impl Marks {
-    /// The first 32 values, and then one whenever their number has grown by a tenth.
+    /// Selects the first 32 values, and then one each time the count has grown by a tenth.
     pub fn dense(metric: impl Into<String>) -> Self {
         let next = |count: &u64| Some(count + if *count < 32 { 1 } else { count / 10 });
         let at = std::iter::successors(Some(1), next).take(200).collect();
         Self { metric: metric.into(), at }
     }
 
-    pub(super) fn validate(&self) -> Result<(), String> {
+    pub(super) fn validate(&self) -> Result<(), RuleError> {
         let is_valid = self.at.len() <= MARKS_MAX && self.at.is_sorted_by(|a, b| a < b);
-        is_valid
-            .then_some(())
-            .ok_or_else(|| format!("expected at most {MARKS_MAX} ascending marks"))
+        is_valid.then_some(()).ok_or(RuleError::InvalidMarks)
     }
 }
 
-/// A metric at its n-th value.
+/// A metric's statistics as of its n-th value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mark {
-    /// The n, from 1.
+    /// Number of values so far, including this one.
     pub count: u64,
-    /// The value; absent: it is NaN or infinite.
+    /// The value. `None` if it is NaN or infinite.
     pub value: Option<f64>,
     /// The mean of the finite values so far.
     pub mean: Option<f64>,
-    /// The least of them.
+    /// The minimum of the finite values so far.
     pub least: Option<f64>,
-    /// The largest of them.
+    /// The maximum of the finite values so far.
     pub most: Option<f64>,
 }

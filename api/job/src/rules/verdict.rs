@@ -1,37 +1,37 @@
-//! What the rules of a workload have found.
+//! The results of evaluating a workload's rules.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// How far a rule has come.
+/// The evaluation state of a rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RuleState {
-    /// It lacks values.
+    /// The rule does not have enough values yet.
     #[default]
     Waiting,
-    /// The workload has ended while it lacked values.
+    /// The workload ended before the rule had enough values.
     Unjudged,
-    /// It has values, and has found nothing so far.
+    /// The rule has enough values, and has found nothing so far.
     Watching,
-    /// The workload has ended, and it has found nothing.
+    /// The workload ended without the rule finding anything.
     Passed,
-    /// It has found its problem.
+    /// The rule has found a problem.
     Found,
 }
 
 crate::displayed_as_written!(RuleState);
 
-/// What a rule says about a workload.
+/// A rule's result for a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Verdict {
     /// The name of the rule.
     pub rule: String,
-    /// How far it has come.
+    /// The evaluation state.
     pub state: RuleState,
-    /// Its evidence, or what it lacks.
+    /// The evidence, or a description of the missing values.
     pub text: String,
     /// When the leader recorded this.
     pub time_ms: u64,

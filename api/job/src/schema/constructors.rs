@@ -1,4 +1,4 @@
-//! Short ways to write the parts of a schema.
+//! Shorthand constructors for the parts of an algorithm schema.
 
 use super::{AUTO, ChannelSchema, Direction, Hyperparameter, Kind, MetricSchema, Value};
 
@@ -14,7 +14,7 @@ fn hyperparameter(name: &str, kind: Kind, default: Value, description: &str) -> 
     }
 }
 
-/// A whole number in a range.
+/// Declares an integer hyperparameter with an inclusive range.
 pub fn integer(
     name: &str,
     default: i64,
@@ -24,7 +24,8 @@ pub fn integer(
     hyperparameter(name, Kind::Integer { min, max }, Value::Integer(default), description)
 }
 
-/// A number in a range; with `log`, tuning searches it on a logarithmic scale.
+/// Declares a float hyperparameter with an inclusive range. With `log`, tuning searches it on a
+/// logarithmic scale.
 pub fn float(
     name: &str,
     default: f64,
@@ -35,43 +36,43 @@ pub fn float(
     hyperparameter(name, Kind::Float { min, max, log }, Value::Float(default), description)
 }
 
-/// `true` or `false`.
+/// Declares a boolean hyperparameter.
 pub fn boolean(name: &str, default: bool, description: &str) -> Hyperparameter {
     hyperparameter(name, Kind::Bool, Value::Bool(default), description)
 }
 
-/// Any text.
+/// Declares a hyperparameter that accepts any string.
 pub fn text(name: &str, default: &str, description: &str) -> Hyperparameter {
     hyperparameter(name, Kind::Text, Value::Text(default.into()), description)
 }
 
-/// The first option is the default.
+/// Declares a categorical hyperparameter. The first option is the default.
 pub fn choice(name: &str, options: &[&str], description: &str) -> Hyperparameter {
     let options: Vec<String> = options.iter().map(|&o| o.to_owned()).collect();
     let default = Value::Text(options[0].clone());
     hyperparameter(name, Kind::Choice { options }, default, description)
 }
 
-/// One of SageMaker's that has no effect here, and why.
+/// Declares a SageMaker hyperparameter that has no effect in Cohort, for the given reason.
 pub fn ignored(name: &str, reason: &str) -> Hyperparameter {
     Hyperparameter { ignored: true, ..text(name, AUTO, reason) }
 }
 
 impl Hyperparameter {
-    /// The same with the default `auto`.
+    /// Sets the default to `auto`.
     #[must_use]
     pub fn auto(self) -> Self {
         Self { default: Value::Text(AUTO.into()), ..self }
     }
 
-    /// The same without a default.
+    /// Makes the hyperparameter required, and clears its default.
     #[must_use]
     pub fn required(self) -> Self {
         Self { required: true, default: Value::Text(String::new()), ..self }
     }
 }
 
-/// A channel. Only `train` is required.
+/// Declares a data channel. Only `train` is required.
 pub fn channel(name: &str, content_types: &[&str], description: &str) -> ChannelSchema {
     ChannelSchema {
         name: name.into(),
@@ -81,7 +82,7 @@ pub fn channel(name: &str, content_types: &[&str], description: &str) -> Channel
     }
 }
 
-/// A metric.
+/// Declares a metric.
 pub fn metric(name: &str, direction: Direction, description: &str) -> MetricSchema {
     MetricSchema { name: name.into(), direction, description: description.into() }
 }

@@ -1,4 +1,4 @@
-//! What the sampler is asked, and what it answers.
+//! The input and output of the hyperparameter sampler.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,13 +16,13 @@ pub enum Method {
     Grid,
 }
 
-/// What is known about a trial.
+/// The result of a trial so far.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It has not ended. Proposals keep away from it.
+    /// The trial is unfinished. New proposals avoid its neighborhood.
     Pending,
-    /// It has ended without a finite objective. It counts as a bad result.
+    /// The trial ended without a finite objective, which counts as a bad result.
     Failed,
     /// The objective, negated if higher is better.
     Loss(f64),
@@ -31,13 +31,14 @@ pub enum Outcome {
 /// A point that was proposed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Trial {
-    /// The index of its space.
+    /// The index of the trial's search space.
     pub space: usize,
     /// After a warm start, values may be missing or outside the ranges.
     pub values: Point,
-    /// Its result.
+    /// The trial's result.
     pub outcome: Outcome,
-    /// Whether it ran with other data or code. It guides the search, and its point may be tried again.
+    /// Whether the trial ran with different data or code. It still guides the search, but its point
+    /// may be tried again.
     pub is_transferred: bool,
 }
 
@@ -46,9 +47,9 @@ pub struct Trial {
 pub struct Search {
     /// How points are chosen.
     pub method: Method,
-    /// The same seed and the same trials give the same proposals.
+    /// The random seed. Equal seeds and trials give equal proposals.
     pub seed: u64,
-    /// One for each job definition.
+    /// One search space per job definition.
     pub spaces: Vec<Space>,
     /// All trials so far, with those of a warm start first.
     pub trials: Vec<Trial>,
@@ -57,7 +58,7 @@ pub struct Search {
 /// A point to try.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The index of its space.
+    /// The index of the point's search space.
     pub space: usize,
     /// A value for each parameter of that space.
     pub values: Point,

@@ -22,6 +22,7 @@ fn a_value_is_in_its_range_and_returns_from_its_position() {
     for text in RANGES {
         let range: Range = text.parse().unwrap();
         assert_eq!(range.to_string().parse(), Ok(range.clone()));
+
         for step in 0..=997 {
             let value = range.value(f64::from(step) / 997.0);
             let position = range.position(&value).unwrap();
@@ -70,8 +71,9 @@ fn a_wrong_range_is_refused_with_its_name() {
         ("1-10", "is not a range"),
         ("", "is not a range"),
     ] {
-        let error = Space::parse(&[format!("lr={range}")]).unwrap_err();
+        let error = Space::parse(&[format!("lr={range}")]).unwrap_err().to_string();
         assert!(error.starts_with("parameter `lr`: ") && error.contains(reason), "{error}");
     }
-    assert!(Space::parse(&["a=0..1", "a=0..2"]).unwrap_err().contains("two ranges"));
+
+    assert!(Space::parse(&["a=0..1", "a=0..2"]).unwrap_err().to_string().contains("two ranges"));
 }

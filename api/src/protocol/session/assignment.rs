@@ -1,4 +1,5 @@
-//! What the leader tells a task to do.
+//! Assignments: the leader's description of the work that a task does. A *gang* is a group of
+//! processes that start together, and a *spare* is a standby process that can replace a lost rank.
 
 use std::net::SocketAddr;
 
@@ -13,11 +14,11 @@ use crate::spec::serving::Serving;
 use crate::spec::transform::Share;
 use crate::units::Span;
 
-/// What a task does.
+/// The work that a task does.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Assignment {
-    /// Be one rank of a train gang.
+    /// Be one rank of a training job.
     Train(TrainAssignment),
     /// Serve a model.
     Serve(ServeAssignment),
@@ -26,7 +27,7 @@ pub enum Assignment {
 }
 
 impl Assignment {
-    /// The generation in which the task starts.
+    /// Returns the generation in which the task starts.
     pub fn generation(&self) -> Generation {
         match self {
             Self::Train(train) => train.generation,
@@ -35,24 +36,25 @@ impl Assignment {
         }
     }
 
-    /// Whether the task belongs to a group that starts together. A worker runs only one generation of such a group at a
+    /// Returns whether the task belongs to a gang. A worker runs only one generation of a gang at a
     /// time.
     pub fn is_in_gang(&self) -> bool {
         matches!(self, Self::Train(_) | Self::Command(_))
     }
 
-    /// Whether it needs no slot of its own, because it replaces a replica that ends soon.
+    /// Returns whether the task needs no slot of its own, because it replaces a replica that ends
+    /// soon.
     pub fn shares_slot(&self) -> bool {
         matches!(self, Self::Serve(serve) if !serve.former.is_empty())
     }
 
-    /// Whether it starts as a spare.
+    /// Returns whether the task starts as a spare.
     pub fn is_spare(&self) -> bool {
         matches!(self, Self::Train(train) if train.spare)
             || matches!(self, Self::Command(command) if command.spare)
     }
 
-    /// Changes the assignment of a rank or a spare whose process has not started yet to a newer generation.
+    /// Moves a rank or spare whose process has not started yet to a newer generation.
     pub fn joins(&mut self, regroup: &Regroup) {
         match self {
             Self::Train(train) => train.joins(regroup),
@@ -63,7 +65,7 @@ impl Assignment {
 }
 
 impl CommandAssignment {
-    /// Changes it to a newer generation. `peers` stay those of the former one.
+    /// Moves the assignment to a newer generation. `peers` is left unchanged.
     pub fn joins(&mut self, regroup: &Regroup) {
         self.generation = regroup.generation;
         self.rank = regroup.rank;
@@ -73,7 +75,8 @@ impl CommandAssignment {
         self.spare = false;
     }
 
-    /// Its place as a rank. `None`: it is a spare, or its leader knows no such ranks.
+    /// Returns the process's position as a rank. Returns `None` for a spare, or if the leader does
+    /// not support commands as ranks.
     pub fn place(&self) -> Option<Regroup> {
         Some(Regroup {
             generation: self.generation,
@@ -88,7 +91,7 @@ impl CommandAssignment {
 }
 
 impl TrainAssignment {
-    /// Changes the assignment of a process that has not started yet to a newer generation.
+    /// Moves a process that has not started yet to a newer generation.
     pub fn joins(&mut self, regroup: &Regroup) {
         self.generation = regroup.generation;
         self.rank = regroup.rank;
@@ -115,27 +118,28 @@ pub struct TrainAssignment {
     pub local_rank: u32,
     /// Number of the job's processes on the same worker.
     pub local_world_size: u32,
-    /// The checkpoint to restore; absent: start at step 0.
+    /// The checkpoint to restore. With `None`, training starts at step 0.
     pub restore: Option<CheckpointFact>,
     /// The secret with which the ranks of this generation authenticate each other.
     pub secret: Secret,
     /// Running time since the job was submitted or resumed; it counts for `stop.max_time`.
     pub elapsed: Span,
-    /// Whether it is a spare: it reads the data, builds the model, reports that it is ready, and
-    /// waits for a [`Regroup`]. `rank` and `world_size` have no meaning for a spare.
+    /// Whether the process is a spare, which reads the data, builds the model, reports that it is
+    /// ready, and waits for a [`Regroup`]. `rank` and `world_size` have no meaning for a spare.
     #[serde(default)]
     pub spare: bool,
-    /// What the worker looks for in its points. It is not in `spec`, which earlier releases would refuse.
+    /// The conditions that the worker watches for in the metric points. Kept out of `spec`, where
+    /// earlier releases would refuse them.
     #[serde(default, skip_serializing_if = "Watch::is_empty")]
     pub watch: Watch,
 }
 
-/// The place of a running process in the next generation.
+/// A running process's position in the next generation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Regroup {
     /// The next generation.
     pub generation: Generation,
-    /// Its rank in that generation.
+    /// The process's rank in that generation.
     pub rank: Rank,
     /// Number of ranks.
     pub world_size: u32,
@@ -145,7 +149,7 @@ pub struct Regroup {
     pub secret: Secret,
     /// As in [`TrainAssignment`].
     pub elapsed: Span,
-    /// Why, for logs.
+    /// The reason for regrouping, for logs.
     pub reason: String,
 }
 
@@ -158,24 +162,27 @@ pub struct ServeAssignment {
     pub generation: Generation,
     /// The model to serve.
     pub model: ModelFact,
-    /// Address to listen on; port 0: any free port.
+    /// The address to listen on. Port 0 picks any free port.
     pub listen: SocketAddr,
-    /// Replicas of the former model. The new one must be able to answer a request that they have answered.
+    /// The replicas of the previous model. The new replica must be able to serve a request that
+    /// they have served.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<SocketAddr>,
-    /// Number of GPUs that it was granted.
+    /// Number of GPUs granted to the replica.
     #[serde(default)]
     pub gpus: u32,
     /// Number of replicas that are expected to share its host, including this one.
     #[serde(default)]
     pub per_host: u32,
-    /// If it is a process of a transform: it asks the model itself, and ends when it has all answers.
+    /// Set for a batch transform process, which queries the model itself and ends when it has all
+    /// responses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Box<Share>>,
-    /// How it serves.
+    /// The serving options.
     #[serde(default, skip_serializing_if = "Serving::is_plain")]
     pub serving: Serving,
-    /// The key of the folder with the requests of its endpoint, if that is asynchronous and roles are on.
+    /// The key of the folder with the endpoint's requests, if the endpoint is asynchronous and
+    /// roles are enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<String>,
 }

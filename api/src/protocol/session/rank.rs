@@ -15,6 +15,7 @@ use crate::config::{ServeSection, StoreSection};
 use crate::data_report::ChannelReport;
 use crate::diagnosis::flight::FlightLog;
 use crate::diagnosis::stacks::StackFrame;
+use crate::exec::ModelPlans;
 use crate::ids::{Generation, Rank, Secret, Step};
 use crate::protocol::data_plane::DataPlane;
 use crate::protocol::events::{CheckpointFact, Evaluation, ModelFact, StepMetrics};
@@ -34,7 +35,7 @@ pub const FLIGHT_LAST: u64 = 0;
 pub enum RankOrder {
     /// Always first.
     Assignment {
-        /// What to do.
+        /// The work to do.
         assignment: Box<Assignment>,
         /// How to reach the object store, with the worker's credentials.
         store: StoreSection,
@@ -44,10 +45,10 @@ pub enum RankOrder {
         serve: ServeSection,
         /// How the program that serves the model is started: the standard input of `cluster exec`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        exec: Option<serde_json::Value>,
+        exec: Option<ModelPlans>,
         /// Only replicas of the same endpoint know it.
         secret: Secret,
-        /// What its manifests may name; absent: anything.
+        /// The URIs that the task's manifests may reference. `None` allows any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reach: Option<Box<Reach>>,
     },
@@ -63,31 +64,31 @@ pub enum RankOrder {
     /// Finish the step, leave the group together with all other ranks, report [`RankReport::Paused`]
     /// and wait for a [`RankOrder::Regroup`].
     Pause {
-        /// Why.
+        /// Why the ranks pause.
         reason: String,
     },
     /// Finish the current step, write a checkpoint and exit with code 0. A later
     /// [`RankOrder::Regroup`] cancels this order.
     Stop {
-        /// Why.
+        /// Why the ranks stop.
         reason: String,
         /// Whether the ranks also write the model of that step.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         with_model: bool,
     },
-    /// Answer at once with a [`RankReport::Flight`], whatever the training loop is doing.
+    /// Respond at once with a [`RankReport::Flight`], whatever the training loop is doing.
     Flight {
-        /// The number of the request, which the answer repeats.
+        /// The request number, echoed in the response.
         request: u64,
-        /// Number of operations to send at most, the latest ones.
+        /// Maximum number of recent operations to send.
         entries: u32,
     },
-    /// Answer at once with a [`RankReport::Stacks`], whatever the training loop is doing.
+    /// Respond at once with a [`RankReport::Stacks`], whatever the training loop is doing.
     Stacks,
 }
 
 impl RankOrder {
-    /// The order to stop without a model.
+    /// Creates an order to stop without writing a model.
     pub fn stop(reason: impl Into<String>) -> Self {
         Self::Stop { reason: reason.into(), with_model: false }
     }
@@ -107,23 +108,23 @@ pub struct RankLine {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "kebab-case")]
 pub enum RankReport {
-    /// It listens for its peers (train) or for requests (serve).
+    /// The process is listening for its peers (training) or for requests (serving).
     Listening {
         /// The address.
         address: SocketAddr,
         /// Numeric fingerprint of this process; empty for replicas.
         fingerprint: String,
     },
-    /// The content of the data channels, before it listens (rank 0 only).
+    /// A summary of the data channels, sent before `Listening` (rank 0 only).
     Data {
         /// One report per channel.
         channels: Vec<ChannelReport>,
     },
-    /// A part of what the first process of a job or command runs with. Its worker finds this.
+    /// Part of the provenance of a job's or command's first process, as detected by its worker.
     Found {
-        /// Its source and its packages.
+        /// The source code and packages.
         provenance: Box<Provenance>,
-        /// Its data channels.
+        /// The data channels.
         datasets: Vec<Dataset>,
     },
     /// A spare has read the data and built the model.
@@ -131,17 +132,17 @@ pub enum RankReport {
         /// Numeric fingerprint of this process.
         fingerprint: String,
     },
-    /// Its group broke or could not be formed. It keeps its state and waits for a
+    /// The group broke or could not be formed. The rank keeps its state and waits for a
     /// [`RankOrder::Regroup`].
     Broken {
-        /// Completed steps of the state that it has in memory; absent: it has none.
+        /// The completed steps of the state in memory. `None` if the rank has no state.
         step: Option<Step>,
         /// The error.
         message: String,
         /// The rank that caused the error.
         blames: Option<Rank>,
     },
-    /// It has left its group between two steps, and waits for a [`RankOrder::Regroup`].
+    /// The rank has left its group between two steps, and waits for a [`RankOrder::Regroup`].
     Paused {
         /// Completed steps.
         step: Step,
@@ -153,9 +154,10 @@ pub enum RankReport {
     },
     /// A step finished (rank 0 only).
     Step(StepMetrics),
-    /// It starts something between two steps that may take much longer than a step (rank 0 only).
+    /// The rank is starting work between two steps that may take much longer than a step (rank 0
+    /// only).
     Busy {
-        /// What, such as validation or the last checkpoint.
+        /// The work, such as validation or the last checkpoint.
         what: String,
     },
     /// A validation finished (rank 0 only).
@@ -173,68 +175,72 @@ pub enum RankReport {
         #[serde(flatten, with = "crate::metrics")]
         metrics: BTreeMap<String, f64>,
     },
-    /// How far a process of a transform has come.
+    /// The progress of a batch transform process.
     Answered(Progress),
-    /// What its worker has found in its points.
+    /// The worker's findings in the process's metric points.
     Judged {
-        /// Of the rules that have something new to say.
+        /// The rule verdicts that have changed.
         verdicts: Vec<Verdict>,
-        /// Those that it has reached since the last report.
+        /// The metric milestones reached since the last report.
         marks: Vec<Mark>,
     },
     /// A checkpoint is complete in the store (rank 0 of a job, or any process of a command).
     Checkpoint(CheckpointFact),
-    /// The program of a command has saved a file among its checkpoints in this generation. Its worker finds this.
+    /// A command's program has saved a checkpoint file in this generation, as detected by its
+    /// worker.
     Progressed,
-    /// The training loop of a program has ended on all ranks. Its process is an ordinary one of a command again.
+    /// A program's training loop has ended on all ranks, and its process is an ordinary command
+    /// process again.
     Released {
         /// Completed steps.
         step: Step,
     },
     /// The model is written (rank 0 only).
     Finished(ModelFact),
-    /// It ends before the last step, after it has reported its last checkpoint.
+    /// The rank is ending before the last step, and has reported its last checkpoint.
     Stopped {
         /// Completed steps.
         step: Step,
-        /// Why.
+        /// Why training stopped.
         #[serde(default)]
         why: StopCause,
     },
-    /// It failed, and exits right after this with a code other than 0.
+    /// The rank failed, and is about to exit with a nonzero code.
     Failed {
         /// The error.
         message: String,
-        /// Whether it can help to try again; false for a mistake of the user.
+        /// Whether retrying can help. False for a user error.
         retryable: bool,
         /// The rank that caused the error, if it was not this one.
         blames: Option<Rank>,
-        /// The checkpoint that it should restore and that is damaged or incomplete.
+        /// The checkpoint that could not be restored because it is damaged or incomplete.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         damaged: Option<Step>,
     },
-    /// Its last collective operations. The worker answers the request with it or saves it; it never
-    /// becomes part of a record.
+    /// The rank's last collective operations. The worker forwards or saves them, and they never
+    /// become part of a record.
     Flight {
-        /// The number of the [`RankOrder::Flight`], or [`FLIGHT_LAST`].
+        /// The request number of the [`RankOrder::Flight`], or [`FINAL_FLIGHT_LOG_REQUEST`].
         request: u64,
-        /// The log; absent: there is none yet.
+        /// The log. `None` if there is none yet.
         log: Option<Box<FlightLog>>,
     },
-    /// The stacks of its threads. The worker answers the request with them or saves them.
+    /// The rank's thread stacks. The worker forwards or saves them.
     Stacks {
         /// The id and the stack of each thread, the innermost frame first.
         threads: Vec<(u32, Vec<StackFrame>)>,
-        /// What is missing, and why; empty: nothing.
+        /// Explains any missing stacks. Empty if none are missing.
         absent: String,
     },
 }
 
 impl RankReport {
-    /// The `what` of [`Self::Busy`] that is reserved for waits for the store. Leaders of all releases can read and show it.
+    /// The `activity` of [`Self::Busy`] that is reserved for waiting on the store. Leaders of all
+    /// releases can read and show it.
     pub const BUSY_WITH_STORE: &str = "the store";
 
-    /// A task repeats this every second while it waits for the store. No deadline ends it meanwhile.
+    /// Creates the report that a task repeats every second while it waits for the store. No
+    /// deadline ends the task meanwhile.
     pub fn waiting_for_store() -> Self {
         Self::Busy { what: Self::BUSY_WITH_STORE.to_owned() }
     }

@@ -1,4 +1,5 @@
-//! The secrets of one task. The leader makes them, so that a worker needs none of the cluster's.
+//! The secrets of one task. The leader derives them, so that a worker needs no cluster-wide
+//! secrets.
 
 use std::collections::BTreeMap;
 
@@ -6,25 +7,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Secret;
 
-/// The end of an encrypted value is its tag, which tells it from every other.
+/// The length of the tag at the end of an encrypted value, which identifies that value uniquely.
 const TAG_DIGITS: usize = 32;
 
-/// What a task needs of the cluster's secrets. A secret that it does not need is empty.
+/// The secrets that a task needs. Unneeded ones are empty.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TaskSecrets {
-    /// Its secret variables in plain text, by [`TaskSecrets::label`]. One that it may not read is missing.
+    /// The decrypted secret variables, keyed by [`TaskSecrets::variable_key`]. Variables that the
+    /// task may not read are omitted.
     pub variables: BTreeMap<String, Secret>,
-    /// The id of its credential.
+    /// The id of the task's credential.
     pub credential_id: String,
     /// The secret of that credential.
     pub credential: Secret,
-    /// The replicas of an endpoint show it to each other.
+    /// Authenticates an endpoint's replicas to each other.
     pub replicas: Secret,
-    /// The processes of `mpirun` show it to each other.
+    /// Authenticates the processes of `mpirun` to each other.
     pub mpi: Secret,
-    /// The fronts show it to an app.
+    /// Authenticates the frontends to an app.
     pub app: Secret,
-    /// Its credentials for MLflow's API.
+    /// The task's credentials for the MLflow API.
     pub tracking: Secret,
 }
 
@@ -44,13 +46,14 @@ impl Default for TaskSecrets {
 }
 
 impl TaskSecrets {
-    /// The containers of a model can have different values for one name.
+    /// Returns a variable's key in `variables`. It includes the encrypted value's tag, because a
+    /// model's containers can have different values for one name.
     pub fn label(name: &str, sealed: &str) -> String {
         let tag = sealed.get(sealed.len().saturating_sub(TAG_DIGITS)..).unwrap_or_default();
         format!("{name} {tag}")
     }
 
-    /// The plain text of an encrypted variable.
+    /// Returns the plain text of an encrypted variable.
     pub fn variable(&self, name: &str, sealed: &str) -> Option<&Secret> {
         self.variables.get(&Self::label(name, sealed))
     }

@@ -177,13 +177,13 @@ fn columns_and_conversions_give_the_panels_of_rows() {
 #[test]
 fn wrong_shapes_and_weights_that_do_not_fit_are_refused() {
     let errors = [
-        Matrix::size(Format::Q4_K, [16, 576]).unwrap_err(),
-        Matrix::size(Format::F32, [0, 5]).unwrap_err(),
-        Matrix::new(Format::Q4_0, [1, 32], vec![0; 18].into()).unwrap_err(),
-        Matrix::from_columns([3, 2], &[0; 25]).unwrap_err(),
-        Format::F16.encode(&[1e5]).unwrap_err(),
-        Format::Q4_0.encode(&[f32::NAN; 32]).unwrap_err(),
-        Format::Q5_0.encode(&[0.0; 32]).unwrap_err(),
+        Matrix::size(Format::Q4_K, [16, 576]).unwrap_err().to_string(),
+        Matrix::size(Format::F32, [0, 5]).unwrap_err().to_string(),
+        Matrix::new(Format::Q4_0, [1, 32], vec![0; 18].into()).unwrap_err().to_string(),
+        Matrix::from_columns([3, 2], &[0; 25]).unwrap_err().to_string(),
+        Format::F16.encode(&[1e5]).unwrap_err().to_string(),
+        Format::Q4_0.encode(&[f32::NAN; 32]).unwrap_err().to_string(),
+        Format::Q5_0.encode(&[0.0; 32]).unwrap_err().to_string(),
     ];
     let expected = [
         "q4_k needs rows of a multiple of 256 numbers, found 576",

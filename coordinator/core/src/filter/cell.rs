@@ -7,24 +7,24 @@ use serde_json::Value;
 use crate::kinds::{Envelope, Row};
 use crate::rights::{NO_PROJECT, is_shared};
 
-/// Texts are sorted by so many bytes. It keeps cursors short.
+/// Strings are sorted by this many leading bytes, which keeps cursors short.
 const KEY_BYTES_MAX: usize = 256;
 
-/// A value as it is sorted: in the order of the variants, numbers together.
+/// A value in sortable form. Numbers sort first, then strings, then NaN.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Key {
     /// A whole number.
     Integer(i64),
-    /// Never a value that `Integer` can hold.
+    /// A number that `Integer` cannot hold.
     Real(f64),
-    /// The beginning of a text.
+    /// The leading bytes of a string.
     Text(String),
-    /// It comes last.
+    /// Not a number, which sorts last.
     NaN,
 }
 
 impl Key {
-    /// The key of any number.
+    /// Returns the key for a number.
     pub fn number(value: f64) -> Self {
         match value {
             _ if value.is_nan() => Self::NaN,
@@ -35,17 +35,17 @@ impl Key {
         }
     }
 
-    /// A text that is a number counts as this number.
+    /// Returns the key for a string. A numeric string counts as a number.
     pub fn parse(text: &str) -> Self {
         let number = text.parse().map(Self::Integer).or_else(|_| text.parse().map(Self::number));
         number.unwrap_or_else(|_| Self::text(text))
     }
 
-    fn text(text: &str) -> Self {
-        Self::Text(text[..text.floor_char_boundary(KEY_BYTES_MAX)].to_owned())
+    fn text(string: &str) -> Self {
+        Self::Text(string[..string.floor_char_boundary(KEY_BYTES_MAX)].to_owned())
     }
 
-    /// Numbers are written so that [`Key::parse`] reads them back.
+    /// Formats the key. Numbers round-trip through [`CellKey::parse`].
     pub fn written(&self) -> String {
         match self {
             Self::Integer(value) => value.to_string(),
@@ -55,7 +55,7 @@ impl Key {
         }
     }
 
-    /// The order of lists.
+    /// Compares two keys in list order.
     pub fn compare(&self, other: &Self) -> Ordering {
         let rank = |key: &Self| match *key {
             Self::Integer(value) => (0, value as f64),
@@ -74,14 +74,15 @@ impl Key {
 /// The value of one field, of a record or in a condition.
 #[derive(Clone, Debug)]
 pub struct Cell {
-    /// How it is sorted.
+    /// The sort key.
     pub key: Key,
-    /// The text, if the key does not repeat it. With it, the tags `1.1` and `1.10` are different.
+    /// The original string, if the key does not preserve it. This keeps the tags `1.1` and `1.10`
+    /// distinct.
     pub text: Option<String>,
 }
 
 impl Cell {
-    /// `None` for `null`.
+    /// Converts a JSON value to a cell. Returns `None` for `null`.
     pub fn of(field: &str, value: &Value) -> Option<Self> {
         let key = match value {
             Value::Null => return None,
@@ -98,19 +99,20 @@ impl Cell {
         Some(Self { key, text: None })
     }
 
-    fn text(field: &str, text: &str) -> Self {
-        let key = if field == "name" { Key::text(&natural(text)) } else { Key::parse(text) };
+    fn text(field: &str, original: &str) -> Self {
+        let key = if field == "name" { Key::text(&natural(original)) } else { Key::parse(original) };
         let is_repeated = match &key {
-            // A key of nearly the full length may also be that of a longer text.
-            Key::Text(key) => key == text && text.len() + 4 <= KEY_BYTES_MAX,
+            // A key of nearly the maximum length could also come from a longer string.
+            Key::Text(key) => key == original && original.len() + 4 <= KEY_BYTES_MAX,
             _ => field.starts_with("metrics."),
         };
-        Self { key, text: (!is_repeated).then(|| text.to_owned()) }
+        Self { key, text: (!is_repeated).then(|| original.to_owned()) }
     }
 
-    /// For a test of equality: it has a text if that must be equal, too. Among hyperparameters, `1e-3` equals `0.001`.
+    /// Prepares the cell for an equality test: `text` is set if the string must also match. For
+    /// hyperparameters, `1e-3` equals `0.001`.
     pub fn compared(self, field: &str) -> Self {
-        // A float is the same for many long integers, such as seeds.
+        // Many long integers, such as seeds, round to the same float.
         let is_integer =
             |text: &str| text.trim_start_matches('-').bytes().all(|it| it.is_ascii_digit());
         let is_rounded =
@@ -118,11 +120,12 @@ impl Cell {
         let is_number = !matches!(self.key, Key::Text(_))
             && !is_rounded
             && (field.starts_with("hyperparameters.") || field.starts_with("metrics."));
+
         let text = (!is_number).then(|| self.text.unwrap_or_else(|| self.key.written()));
         Self { key: self.key, text }
     }
 
-    /// The value as the row had it. Hyperparameters are texts.
+    /// Returns the value as it was in the row. Hyperparameters are strings.
     pub fn into_value(self) -> Value {
         match (self.text, self.key) {
             (Some(text), _) | (None, Key::Text(text)) => text.into(),
@@ -133,7 +136,7 @@ impl Cell {
     }
 }
 
-/// A text that sorts `a-2` before `a-10`: each number gets its length in front.
+/// Returns a key that sorts `a-2` before `a-10`, by prefixing each number with its length.
 fn natural(name: &str) -> String {
     let (mut key, mut rest) = (String::new(), name);
     while let Some(at) = rest.find(|letter: char| letter.is_ascii_digit()) {
@@ -147,12 +150,14 @@ fn natural(name: &str) -> String {
     key + rest
 }
 
-/// The cells of a record by their fields. `created` has none, because it is stored with every cell.
+/// Returns a record's cells with their field names. `created` has no cell, because it is stored
+/// alongside every cell.
 pub fn cells(kind: &str, id: &str, record: &Envelope, row: Row) -> Vec<(String, Cell)> {
     let runs =
         ["title", "algorithm", "program"].iter().filter_map(|it| row.columns.get(*it)?.as_str());
     let searched: Vec<&str> = [id, &row.reason].into_iter().chain(runs).collect();
     let searched = searched.join("\n").to_lowercase();
+
     let (state, parent) = (row.phase.to_string(), record.parent.as_ref().map(ToString::to_string));
     let texts = [
         ("kind", Some(kind)),
@@ -165,10 +170,12 @@ pub fn cells(kind: &str, id: &str, record: &Envelope, row: Row) -> Vec<(String, 
         ("reason", Some(row.reason.as_str())),
         ("text", Some(searched.as_str())),
     ];
+
     let mut cells = Vec::with_capacity(texts.len() + 1 + record.tags.len() + row.columns.len());
     for (field, text) in texts {
         cells.extend(text.map(|text| (field.to_owned(), Cell::text(field, text))));
     }
+
     let time = |ms: u64| Cell { key: Key::Integer(ms.cast_signed()), text: None };
     cells.extend(row.ended_ms.map(|ms| ("ended".to_owned(), time(ms))));
     for (name, text) in &record.tags {
@@ -177,5 +184,6 @@ pub fn cells(kind: &str, id: &str, record: &Envelope, row: Row) -> Vec<(String, 
     for (field, value) in row.columns {
         cells.extend(Cell::of(&field, &value).map(|cell| (field, cell)));
     }
+
     cells
 }

@@ -1,6 +1,7 @@
-//! Alarms: a state that follows a metric, or that an owner or a user sets.
+//! Alarms, whose state either follows a metric or is set by an owning record or a user.
 //!
-//! The record is written when the state changes, not with each look at the metric. Triggers wait for the column `alarm`.
+//! The record is written when the state changes, not on every evaluation of the metric. Triggers
+//! watch the `alarm` column.
 
 mod metric;
 mod rule;
@@ -12,63 +13,66 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-pub use self::metric::{Datapoint, Metric, Owner, ProjectReading, READ, Reading, Statistic};
+pub use self::metric::{
+    Datapoint, Metric, MetricError, Owner, ProjectReading, READ, Reading, Statistic,
+};
 pub use self::rule::{Comparison, Missing, Rule};
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::{Millis, Refusal};
 use crate::text::{clip, quoted};
 
-/// The leader reads the metric of each one every few seconds.
+/// Maximum number of alarms, because the leader reads each one's metric every few seconds.
 const ALARMS_MAX: usize = 1_000;
-/// The changes of state that an alarm keeps.
+/// Number of state changes that an alarm keeps.
 const HISTORY_MAX: usize = 30;
-/// The limits of CloudWatch.
+/// This limit and the next two are CloudWatch's.
 const TITLE_CHARS_MAX: usize = 255;
 const TEXT_CHARS_MAX: usize = 1_024;
 const ACTIONS_MAX: usize = 5;
-/// For so long, a rule leaves a state that was set, so that people can see it.
+/// How long a rule leaves a manually set state alone, so that people can see it.
 const HELD_MS: u64 = 10_000;
 
 /// An alarm. Its id is its name.
 pub type AlarmRecord = RecordOf<Alarm>;
 
-/// What an alarm watches.
+/// An alarm's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AlarmSpec {
-    /// Its name in CloudWatch, which can be any text; see [`name_of`].
+    /// The alarm's name in CloudWatch, which can be any string; see [`name_from_title`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// What it means, for people.
+    /// A human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Absent: its state is only what was set.
+    /// The threshold rule. Without one, the state changes only when it is set explicitly.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<Rule>,
-    /// What it does in each state.
+    /// The actions for each state.
     pub actions: Actions,
-    /// Only in a request: it sets the state. If there is nothing else in the request, the specification stays.
+    /// Sets the state, and appears only in requests. If the request contains nothing else, the spec
+    /// is left unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set: Option<Verdict>,
 }
 
-/// The ARNs of what follows an alarm, such as policies of scaling.
+/// The ARNs of the actions that follow an alarm, such as scaling policies.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Actions {
-    /// None of them counts for now.
+    /// Whether all actions are currently disabled.
     pub disabled: bool,
-    /// While it is raised.
+    /// The actions while the alarm is raised.
     pub alarm: Vec<String>,
-    /// While it is not.
+    /// The actions while the alarm is OK.
     pub ok: Vec<String>,
-    /// While it lacks data.
+    /// The actions while the alarm has insufficient data.
     pub insufficient_data: Vec<String>,
 }
 
 impl Actions {
-    /// Those that count in a state.
+    /// Returns the actions that apply in a state.
     pub fn of(&self, state: State) -> &[String] {
         match state {
             _ if self.disabled => &[],
@@ -79,13 +83,13 @@ impl Actions {
     }
 }
 
-/// The state of an alarm, with the names of CloudWatch.
+/// The state of an alarm, named as in CloudWatch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum State {
     /// All is well.
     Ok,
-    /// It is raised.
+    /// The alarm is raised.
     Alarm,
     /// Nothing is known.
     #[default]
@@ -94,7 +98,7 @@ pub enum State {
 
 api::displayed_as_written!(State);
 
-/// A state, and why.
+/// An alarm state and the reason for it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Verdict {
@@ -108,7 +112,8 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// The request that gives an alarm this state. It creates one without a rule if there is none.
+    /// Builds the request that gives an alarm this state. If the alarm does not exist, the request
+    /// creates it without a rule.
     pub fn of(self, alarm: Name) -> Apply {
         Apply::new(Alarm::NAME, alarm, json!(AlarmSpec { set: Some(self), ..AlarmSpec::default() }))
     }
@@ -117,42 +122,42 @@ impl Verdict {
 /// A change of the state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Transition {
-    /// When.
+    /// When the state changed.
     pub time_ms: u64,
     /// The state before.
     pub from: State,
     /// The state afterwards.
     pub to: State,
-    /// Why.
+    /// Why the state changed.
     pub reason: String,
 }
 
-/// What an alarm has found.
+/// An alarm's current state and history.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AlarmStatus {
-    /// Its state.
+    /// The current state.
     pub state: State,
-    /// Why.
+    /// The reason for the state.
     pub reason: String,
-    /// When it got this state.
+    /// When the alarm entered this state.
     pub changed_ms: u64,
-    /// The value of the metric at that time. It follows the metric while the state has actions.
+    /// The metric's value at that time. It is kept up to date while the state has actions.
     pub value: Option<f64>,
     /// When its specification last changed.
     pub configured_ms: u64,
-    /// When its state was last set.
+    /// When the state was last set explicitly.
     pub set_ms: Option<u64>,
     /// The last changes, the oldest first.
     pub history: Vec<Transition>,
-    /// Why its metric cannot be read. Its state stays meanwhile.
+    /// Why the metric cannot be read. The state is unchanged meanwhile.
     pub problem: Option<String>,
-    /// When it was stopped.
+    /// When the alarm was stopped.
     pub ended_ms: Option<u64>,
 }
 
 impl AlarmStatus {
-    /// Why it is raised, or was at any time since then.
+    /// Returns why the alarm is raised, or was raised at any point since `time_ms`.
     pub fn raised_since(&self, time_ms: u64) -> Option<&str> {
         let mut since = self.history.iter().filter(|change| change.time_ms >= time_ms);
         let earlier = since.rfind(|change| change.to == State::Alarm).map(|it| it.reason.as_str());
@@ -170,10 +175,12 @@ impl AlarmStatus {
     }
 }
 
-/// The name of the record of the alarm that has this name in CloudWatch: the same if that is possible.
+/// Returns the record name for a CloudWatch alarm name. A title that is already a valid name is
+/// used as is.
 pub fn name_of(title: &str) -> Name {
     title.parse().unwrap_or_else(|_| {
-        let words = title.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+        let words =
+            title.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         let plain = format!("{:.50}", words.collect::<Vec<_>>().join("-").to_lowercase());
         let digest = api::hex(&Sha256::digest(title)[..6]);
         let name = format!("{}-{digest}", plain.trim_end_matches('-'));
@@ -181,12 +188,12 @@ pub fn name_of(title: &str) -> Name {
     })
 }
 
-/// The name of an alarm as its user has written it.
+/// Returns an alarm's name as the user wrote it.
 pub fn title(alarm: &AlarmRecord) -> &str {
     alarm.spec.title.as_deref().unwrap_or(crate::full_name::short(&alarm.id, alarm.project()))
 }
 
-/// The kind.
+/// The `alarm` record kind.
 #[derive(Debug)]
 pub struct Alarm;
 
@@ -210,6 +217,7 @@ impl Kind for Alarm {
             let text = format!("there are {ALARMS_MAX} alarms already: delete some of them");
             return Err(Refusal::Invalid(text));
         }
+
         let (spec, status) = (&mut record.spec, &mut record.status);
         let set = spec.set.take();
         if let Some(former) = former.filter(|_| set.is_some() && *spec == AlarmSpec::default()) {
@@ -217,12 +225,14 @@ impl Kind for Alarm {
         }
         check(&record.name, spec)
             .map_err(|why| Refusal::Invalid(format!("alarm `{}`: {why}", record.name)))?;
+
         if former.is_none() {
             (status.reason, status.changed_ms) = ("it is new".into(), view.now.0);
         }
         if former.is_none_or(|former| former.spec != *spec) {
             (status.configured_ms, status.set_ms, status.problem) = (view.now.0, None, None);
         }
+
         if let Some(verdict) = set {
             status.take(verdict, view.now);
             status.set_ms = Some(view.now.0);
@@ -242,6 +252,7 @@ impl Kind for Alarm {
             ),
         ];
         let columns = columns.into_iter().filter_map(|(name, it)| Some((name, it?.into())));
+
         let problem = status.problem.as_ref().map(|why| format!("; cannot read the metric: {why}"));
         let phase = if status.ended_ms.is_some() { Phase::Stopped } else { Phase::Running };
         let reason = format!("{}: {}{}", status.state, status.reason, problem.unwrap_or_default());
@@ -256,13 +267,16 @@ impl Kind for Alarm {
             status.ended_ms.get_or_insert(view.now.0);
             return Plan::default();
         }
+
         status.ended_ms = None;
         let Some(rule) = &record.spec.rule else { return Plan::default() };
         let held = status.set_ms.map(|set| Millis(set).plus(HELD_MS));
         if held.is_some_and(|until| view.now < until) {
             return Plan { wake: held, ..Plan::default() };
         }
-        // A task has the revision and the time of its look in its name, so the record need not remember them.
+
+        // A task's name contains the revision and the evaluation time, so the record need not store
+        // them.
         let interval = rule.interval_ms();
         let prefix = format!("{} ", record.revision);
         let look = |time_ms: u64| rule.reading(time_ms).task(format!("{prefix}{time_ms}"));
@@ -274,20 +288,23 @@ impl Kind for Alarm {
         let Some(periods) = READ.result(view, name) else {
             return Plan { tasks: vec![look(time_ms)], ..Plan::default() };
         };
+
         status.problem = periods.as_ref().err().map(|why| clip(why));
         if let Some(verdict) = periods.ok().and_then(|periods| rule.judge(&periods)) {
             let is_followed = !record.spec.actions.of(verdict.state).is_empty();
-            // The first look after a change says more than "it is new", or the reason of another rule.
+            // The first evaluation after a change is more informative than "it is new" or a
+            // previous rule's reason.
             let is_first =
                 time_ms < status.configured_ms.max(held.unwrap_or_default().0) + interval;
             if verdict.state != status.state || is_followed || is_first {
                 status.take(verdict, view.now);
             }
         }
+
         let next = Millis(time_ms).plus(interval);
         match view.now < next {
             true => Plan { tasks: vec![look(time_ms)], wake: Some(next), ..Plan::default() },
-            // In step with the last look, so that no value falls between two periods.
+            // Stay aligned with the last evaluation, so that no value falls between two periods.
             false => {
                 let time_ms = view.now.0 - view.now.since(next) % interval;
                 Plan { tasks: vec![look(time_ms)], ..Plan::default() }
@@ -310,10 +327,12 @@ fn check(name: &Name, spec: &AlarmSpec) -> Result<(), String> {
             return Err(format!("the title {} belongs to `{}`", quoted(title), name_of(title)));
         }
     }
+
     let lists = [&spec.actions.alarm, &spec.actions.ok, &spec.actions.insufficient_data];
     if lists.iter().any(|list| list.len() > ACTIONS_MAX) {
         return Err(format!("a state can have {ACTIONS_MAX} actions"));
     }
+
     let mut texts = lists.into_iter().flatten().chain([&spec.description]);
     if let Some(long) = texts.find(|text| text.chars().count() > TEXT_CHARS_MAX) {
         return Err(format!(
@@ -321,6 +340,7 @@ fn check(name: &Name, spec: &AlarmSpec) -> Result<(), String> {
             quoted(long)
         ));
     }
+
     spec.rule.as_ref().map_or(Ok(()), Rule::check)
 }
 

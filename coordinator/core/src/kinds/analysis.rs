@@ -1,5 +1,6 @@
-//! Analyses: one run of a program that describes or checks data, such as a baseline, an execution of a monitor or a job of
-//! Clarify. An analysis finds its files, serves its model if it must ask one, runs one command, and reads what that has found.
+//! Analyses: a single run of a program that describes or checks data, such as a baseline, a monitor
+//! execution or a Clarify job. An analysis gathers its files, deploys its model if it must query
+//! one, runs one command, and reads the findings.
 
 mod findings;
 mod reconcile;
@@ -25,59 +26,68 @@ use super::schedule::in_utc;
 use super::view::View;
 use crate::decision::Refusal;
 
-/// The module of `python/cohort` for the quality of data and models.
+/// The `python/cohort` module that analyses data and model quality.
 pub const ANALYZER: &str = "monitor.analyzer";
-/// The one for bias and explanations.
+/// The module that computes bias and explanations.
 pub const CLARIFY: &str = "monitor.clarify";
-/// The same without the packages that only explanations need.
+/// The module that computes only bias, without the packages that explanations need.
 pub const BIAS: &str = "monitor.bias";
 
-/// The kind.
+/// The `analysis` record kind.
 #[derive(Debug)]
 pub struct Analysis;
 
-/// What to run, and on what.
+/// The program that an analysis runs, and its inputs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AnalysisSpec {
-    /// The program. It gets the name of the analysis.
+    /// The command to run, which takes the analysis's name.
     pub command: CommandSpec,
-    /// The folder in which its files are published; absent: as the command says.
+    /// The folder to publish the results to. With `None`, the command's own outputs apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
-    /// A model that the program asks. It is served only for this analysis, so that no endpoint captures these requests.
+    /// A model that the program queries. It is deployed just for this analysis, so that no endpoint
+    /// captures these requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
-    /// Its program gets its owner's keys, if the cluster has an HTTP port. With them, it asks a monitor's endpoint.
+    /// Whether the program gets its owner's keys, to query a monitor's endpoint. This needs the
+    /// cluster to have an HTTP port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_keys: bool,
-    /// The captured requests that it checks, if it is an execution of a monitor.
+    /// The captured requests to check, if this is a monitor execution.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<Window>,
-    /// A violation makes it fail.
+    /// Whether a violation makes the analysis fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub must_pass: bool,
-    /// What SageMaker's API says about it.
+    /// The SageMaker API request behind the analysis.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
 impl AnalysisSpec {
-    /// Only a program.
+    /// Creates an analysis that only runs a command.
     pub fn of(command: CommandSpec) -> Self {
-        let (output, model, window, request) = Default::default();
-        Self { command, output, model, wants_keys: false, window, must_pass: false, request }
+        Self {
+            command,
+            output: None,
+            model: None,
+            wants_keys: false,
+            window: None,
+            must_pass: false,
+            request: None,
+        }
     }
 }
 
-/// What has become of an analysis.
+/// The progress and result of an analysis.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AnalysisStatus {
-    /// Its state.
+    /// The current phase.
     pub phase: Phase,
-    /// Why.
+    /// The reason for the phase.
     pub reason: String,
     /// Whether the endpoint for its model was created.
     pub is_deployed: bool,
@@ -89,14 +99,14 @@ pub struct AnalysisStatus {
     pub files: Option<u64>,
     /// Where the next window begins, if this one counts.
     pub cursor: Option<Cursor>,
-    /// What it has found. An analysis that has failed has this only if it has failed because of it.
+    /// The findings. A failed analysis has them only if they caused the failure.
     pub findings: Option<Findings>,
-    /// When it ended.
+    /// When the analysis ended.
     pub ended_ms: Option<u64>,
 }
 
 impl AnalysisStatus {
-    /// `None`: it has not ended.
+    /// Returns the outcome, or `None` if the analysis has not ended.
     pub fn outcome(&self) -> Option<Outcome> {
         self.ended_ms?;
         Some(self.findings.as_ref().map_or(Outcome::Failed, |findings| findings.outcome))
@@ -124,12 +134,14 @@ impl Kind for Analysis {
             let text = format!("analysis `{}` already exists: choose another name", record.name);
             return Err(Refusal::Exists(text));
         }
-        // Such a window names a folder of the store, in which the leader writes and deletes.
+
+        // A window with a cursor names a store folder in which the leader writes and deletes.
         let has_cursor = record.spec.window.as_ref().is_some_and(|it| it.selects != Selects::Hours);
         if has_cursor && record.parent.as_ref().is_none_or(|it| it.kind != "monitor") {
             let text = "only a monitor can select the files that are new: select `hours`";
             return Err(Refusal::Invalid(text.into()));
         }
+
         if let Some(name) = &mut record.spec.model {
             let found = model::find(view.records(), name)?;
             model::check_approved(view.records(), &found)?;
@@ -142,6 +154,7 @@ impl Kind for Analysis {
         let (window, status) = (record.spec.window.as_ref(), &record.status);
         let findings = status.findings.as_ref();
         let checked = findings.filter(|it| it.outcome.is_verdict());
+
         let columns = [
             ("monitor", json!(window.map(|it| &it.monitor))),
             ("window", json!(window.and_then(|it| in_utc(it.time_ms)))),
@@ -152,13 +165,14 @@ impl Kind for Analysis {
             ("command", json!(status.command)),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
+
         let metrics = findings.iter().flat_map(|it| &it.metrics);
         let metrics = metrics.map(|(name, value)| (format!("metrics.{name}"), json!(value)));
         let row = Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
         row.with(columns).with(metrics)
     }
 
-    /// Its command names the data.
+    /// Links only the model, because the command's record links the data.
     fn links(record: &RecordOf<Self>) -> Links {
         let model = record.spec.model.iter();
         let inputs = model.map(|id| Link::new(Node::record(Model::NAME, id), "model")).collect();

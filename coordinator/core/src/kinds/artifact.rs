@@ -1,19 +1,19 @@
-//! Artifacts of SageMaker's API: addresses of data, which runs can name as their inputs and outputs.
+//! SageMaker API artifacts: data URIs that runs can name as their inputs and outputs.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::kind::{Kind, RecordOf, Row};
 
-/// An artifact.
+/// The `artifact` record kind.
 #[derive(Debug)]
 pub struct Artifact;
 
-/// What it says.
+/// The definition of an artifact.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ArtifactSpec {
-    /// The request `CreateArtifact`.
+    /// The `CreateArtifact` request.
     pub request: Value,
 }
 

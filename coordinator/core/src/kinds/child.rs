@@ -1,4 +1,5 @@
-//! What a record can start: a trial of a tuning job, a step of a pipeline, a run of a schedule.
+//! The children that a record can start, such as a tuning trial, a pipeline step or a scheduled
+//! run.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use serde_json::Value;
 use super::kind::Action;
 use crate::kinds::task::TaskType;
 
-/// Translates a request of SageMaker's API.
+/// Translates a SageMaker API request into a child.
 pub static PREPARE: TaskType<Request, Child> = TaskType::light("prepare a request");
 
 /// A record that is ready to be created.
@@ -26,7 +27,7 @@ pub enum Child {
 }
 
 impl Child {
-    /// Its kind.
+    /// Returns the child's record kind.
     pub fn kind(&self) -> &str {
         match self {
             Self::Workload(spec) => spec.kind(),
@@ -34,7 +35,7 @@ impl Child {
         }
     }
 
-    /// Its name.
+    /// Returns the child's name.
     pub fn name(&self) -> &Name {
         match self {
             Self::Workload(spec) => spec.name(),
@@ -42,7 +43,7 @@ impl Child {
         }
     }
 
-    /// The same under another name.
+    /// Replaces the child's name.
     #[must_use]
     pub fn named(mut self, name: Name) -> Self {
         match &mut self {
@@ -54,7 +55,7 @@ impl Child {
         self
     }
 
-    /// The same with more tags.
+    /// Adds tags to the child.
     #[must_use]
     pub fn tagged(mut self, tags: BTreeMap<String, String>) -> Self {
         match &mut self {
@@ -66,7 +67,7 @@ impl Child {
         self
     }
 
-    /// The copies of folders in the store that it needs.
+    /// Returns the stored folder copies that the child needs.
     pub fn sources(&self) -> Vec<SourceId> {
         match self {
             Self::Workload(Spec::Command(spec)) => {
@@ -88,35 +89,37 @@ impl From<Child> for Action {
     }
 }
 
-/// A request of SageMaker's API that creates a record. Its code and data are in S3, so a task prepares it.
+/// A SageMaker API request that creates a record. Its code and data are in S3, so a background task
+/// prepares it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
-    /// Such as `CreateTrainingJob`.
+    /// The operation, such as `CreateTrainingJob`.
     pub operation: String,
-    /// Its members.
+    /// The request body.
     pub arguments: Value,
-    /// In whose name it is made.
+    /// On whose behalf the request is made.
     pub sender: Sender,
 }
 
-/// Who has called SageMaker's API.
+/// The caller of the SageMaker API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Sender {
     /// The user whose key has signed the request.
     pub user: String,
-    /// The region in the names of resources.
+    /// The region used in resource names.
     pub region: String,
-    /// Where the API was found. Jobs use the same address.
+    /// The URL at which the caller reached the API. Jobs use the same URL.
     pub url: String,
-    /// The project of the record. The leader sets it in its tasks, whatever a client has written.
+    /// The record's project. The leader sets this in its tasks, overriding any value from the
+    /// client.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
 }
 
 impl Sender {
-    /// With whose rights a task works for it.
+    /// Returns the caller whose permissions a task for this request uses.
     pub fn caller(&self) -> api::caller::Caller {
         api::caller::Caller::leader(&self.user, &self.project)
     }

@@ -1,19 +1,20 @@
-//! Endpoint configurations of SageMaker's API. They only describe; an endpoint copies what it needs.
+//! SageMaker endpoint configurations. These records are passive: an endpoint copies what it needs
+//! from one.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::kind::Kind;
 
-/// An endpoint configuration.
+/// The record kind for endpoint configurations.
 #[derive(Debug)]
 pub struct EndpointConfig;
 
-/// What it says.
+/// The specification of an endpoint configuration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointConfigSpec {
-    /// The request `CreateEndpointConfig`.
+    /// The original `CreateEndpointConfig` request.
     pub request: Value,
 }
 

@@ -1,7 +1,7 @@
 //! Experiments: named groups of runs. `Command::Experiment` creates and changes them.
 //!
-//! A run only has the id of its experiment, so renaming or discarding one writes no run. A name record leads from the
-//! title to the id.
+//! A run stores only its experiment's id, so renaming or discarding an experiment rewrites no runs.
+//! A name record maps the title to the id.
 
 use std::collections::BTreeMap;
 
@@ -21,35 +21,36 @@ use crate::text::quoted;
 use crate::transaction::{RecordKey, Transaction};
 use crate::{full_name, names};
 
-/// The first title of [`DEFAULT_EXPERIMENT`].
+/// The initial title of [`DEFAULT_EXPERIMENT`].
 const DEFAULT_TITLE: &str = "Default";
 /// Longest title, as in MLflow.
 const TITLE_CHARS_MAX: usize = 500;
 
-/// The kind.
+/// The record kind for experiments.
 #[derive(Debug)]
 pub struct Experiments;
 
-/// What users have said about an experiment.
+/// The user-provided properties of an experiment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExperimentSpec {
-    /// Its name. It can be any text, and no other experiment has it.
+    /// The experiment's unique name, which can be any string.
     pub title: String,
-    /// When it was last changed.
+    /// When the experiment was last changed.
     pub updated_ms: u64,
-    /// Whether a user has deleted it with MLflow. Lists hide it and its runs until it is restored.
+    /// Whether the experiment was deleted through MLflow. Lists hide it and its runs until it is
+    /// restored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_discarded: bool,
-    /// Where MLflow's clients store the artifacts of its runs; absent: in the cluster.
+    /// Where MLflow clients store run artifacts. `None` if they are stored in the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub artifact_location: Option<String>,
-    /// What one front must remember and no other one reads.
+    /// Frontend-specific data that other frontends ignore.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Value>,
 }
 
-/// An experiment, for all fronts.
+/// The flattened view of an experiment that all frontends use.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "see `ExperimentSpec` and `Record`")]
 pub struct Experiment {
@@ -110,14 +111,16 @@ impl Kind for Experiments {
         columns.insert("title".into(), spec.title.as_str().into());
         columns.insert("updated".into(), spec.updated_ms.into());
         columns.extend(spec.is_discarded.then(|| ("discarded".into(), true.into())));
-        // The default one stays in Raft, so a new leader knows without the archive that it exists.
+
+        // The default experiment stays in Raft, so a new leader can tell that it exists without
+        // reading the archive.
         let ended_ms = (record.id != DEFAULT_EXPERIMENT).then_some(created_ms);
         let reason = if spec.is_discarded { "discarded" } else { "created" }.to_owned();
         Row { phase: Phase::Succeeded, reason, created_ms, ended_ms, columns }
     }
 }
 
-/// An experiment without a user.
+/// Builds an experiment record with no owner.
 pub(crate) fn new(number: u64, title: &str, now: Millis) -> RecordOf<Experiments> {
     let (id, title) = (number.to_string(), title.to_owned());
     let name = id.parse().expect("a number is a name");
@@ -134,7 +137,7 @@ pub fn create_default(records: &Records, now: Millis) -> Option<Transaction> {
     draft.finish().transaction
 }
 
-/// The experiment with this id.
+/// Returns the experiment with this id.
 ///
 /// # Errors
 /// `NotFound`, or `Unavailable` if it may be in the archive.
@@ -146,14 +149,14 @@ pub fn read(records: &Records, id: &str) -> Result<RecordOf<Experiments>, Refusa
     found.map(|(_, record)| record).ok_or_else(missing)
 }
 
-/// The id of the experiment with this title.
+/// Returns the id of the experiment with this title.
 pub(crate) fn titled(records: &Records, title: &str) -> Option<String> {
     let has_it = |id: &String| read(records, id).is_ok_and(|it| it.spec.title == title);
     let default = Some(DEFAULT_EXPERIMENT.to_owned()).filter(has_it);
     default.or_else(|| names::holder(records, KIND_EXPERIMENT, title))
 }
 
-/// The id of the experiment with this id, or else with this title.
+/// Resolves an experiment id or title to the id. Ids take precedence.
 ///
 /// # Errors
 /// `Unavailable` if it may be in the archive.
@@ -163,7 +166,7 @@ pub fn id_of(records: &Records, text: &str) -> Result<Option<String>, Refusal> {
     Ok(found.map(|key| key.id))
 }
 
-/// Whether the experiment with this id takes new runs and changes.
+/// Checks that the experiment accepts new runs and changes.
 ///
 /// # Errors
 /// `NotFound`, or `Conflict` if it is discarded.
@@ -171,6 +174,7 @@ pub fn check_active(records: &Records, id: &str) -> Result<(), Refusal> {
     if id == DEFAULT_EXPERIMENT {
         return Ok(());
     }
+
     match read(records, id)?.spec {
         ExperimentSpec { is_discarded: false, .. } => Ok(()),
         ExperimentSpec { title, .. } => Err(Refusal::Conflict(format!(
@@ -180,7 +184,7 @@ pub fn check_active(records: &Records, id: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Whether an experiment can have this title.
+/// Checks the length of an experiment title.
 pub(crate) fn check_title(title: &str) -> Result<(), Refusal> {
     match title.chars().count() {
         1..=TITLE_CHARS_MAX => Ok(()),
@@ -190,16 +194,18 @@ pub(crate) fn check_title(title: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Frees the title of an experiment that is about to be deleted. It is refused while anything belongs to it.
+/// Frees the title of an experiment that is about to be deleted. Fails while any record belongs to
+/// the experiment.
 fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal> {
     if id == DEFAULT_EXPERIMENT {
         return Err(default_stays());
     }
+
     let record = read(records, id)?;
     let title = &record.spec.title;
     let (mut members, written) = (records.archived_members(id), format!("\"{id}\""));
     for kind in KINDS.iter().filter(|kind| kind.columns().contains(&"experiment")) {
-        // The search for the text saves parsing nearly all records.
+        // The substring search avoids parsing nearly all records.
         let belongs = |json: &[u8]| {
             str::from_utf8(json).is_ok_and(|text| text.contains(&written))
                 && kind
@@ -209,6 +215,7 @@ fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal
         let member = records.live(kind.name(), "").find(|(_, found)| belongs(&found.json));
         members.extend(member.map(|(key, _)| key.clone()));
     }
+
     records.sound()?;
     if let Some(RecordKey { kind, id }) = members.first() {
         return Err(Refusal::Conflict(format!(
@@ -216,6 +223,7 @@ fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal
             quoted(title)
         )));
     }
+
     // Another project may have this title, too.
     for text in [title.clone(), format!("{title}{}{}", full_name::MARK, record.project())] {
         if names::holder(records, KIND_EXPERIMENT, &text).is_some_and(|holder| holder == id) {
@@ -231,7 +239,7 @@ pub(crate) fn default_stays() -> Refusal {
     )
 }
 
-/// The details by which a front can find a record: those that are one value.
+/// Returns the scalar details as columns, so that a frontend can search by them.
 pub(super) fn detail_columns(
     details: &BTreeMap<String, Value>,
 ) -> impl Iterator<Item = (String, Value)> {

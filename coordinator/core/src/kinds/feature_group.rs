@@ -21,53 +21,55 @@ use crate::decision::Refusal;
 use crate::kinds::task::TaskType;
 use crate::text::{clip, count, quoted};
 
-/// Ends a group. Its input is the group's name.
+/// The task that erases a feature group's data. The input is the group name.
 pub static ERASE: TaskType<String, ()> = TaskType::light("erase a feature group");
 /// The columns that the offline store adds, in their order.
 pub const OFFLINE_COLUMNS: [&str; 3] = ["write_time", "api_invocation_time", "is_deleted"];
 /// SageMaker's largest time to live is 2^31 weeks, but no event is that old.
 pub const TTL_SECONDS_MAX: u64 = 10_000 * 366 * 86_400;
-/// The leader keeps a file open for each.
+/// The number of groups is limited because the leader keeps a file open for each.
 const GROUPS_MAX: usize = 200;
-/// The limits of SageMaker.
+/// This limit and the following ones are SageMaker's.
 const FEATURES_MAX: usize = 2_500;
 const TITLE_BYTES_MAX: usize = 64;
 const DIMENSIONS_MAX: u32 = 8_192;
 const PARAMETERS_MAX: usize = 25;
 const NAME_CHARS_MAX: usize = 255;
 const TEXT_CHARS_MAX: usize = 1_024;
-/// Pause after erasing has failed.
+/// The delay before a failed erase is retried.
 const ERASE_PAUSE_MS: u64 = 60_000;
 
 /// A feature group. Its id is its name.
 pub type FeatureGroupRecord = RecordOf<FeatureGroup>;
 
-/// What the records of a group have, and where they are kept.
+/// The schema and storage settings of a feature group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FeatureGroupSpec {
-    /// Its name in SageMaker, which can have capitals and underscores; see [`name_of`].
+    /// The group's SageMaker name, which may contain capitals and underscores; see [`name_of`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// What it is for.
+    /// A free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// The feature that identifies a record.
     pub identifier: String,
-    /// The feature that says from when a record holds.
+    /// The feature that holds the time from which a record is valid.
     pub event_time: String,
-    /// New ones can be added at the end.
+    /// The group's features. New ones can only be appended.
     pub features: Vec<Feature>,
     /// Whether the newest record of each id can be read.
     pub online: bool,
-    /// Where the folder with the history of all records is made: `s3://BUCKET/PREFIX`. Absent: no history is kept.
+    /// The `s3://BUCKET/PREFIX` under which the record history is stored. `None` if no history is
+    /// kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::written")]
     pub offline: Option<String>,
-    /// So long after its event, a record leaves the online store. A change holds for later writes.
+    /// How long after its event time a record expires from the online store. A change affects only
+    /// later writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u64>,
-    /// What else SageMaker's API was told.
+    /// The remaining fields of the SageMaker request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
@@ -92,40 +94,39 @@ impl Default for FeatureGroupSpec {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Feature {
-    /// Its name.
+    /// The feature name.
     pub name: String,
-    /// The type of its value, or of the elements.
+    /// The value type, or the element type for a collection.
     #[serde(rename = "type")]
     pub kind: FeatureType,
-    /// Absent: it has one value.
+    /// `None` if the feature holds a single value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection: Option<Collection>,
-    /// What it means.
+    /// A free-form description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Any key = value pairs of the user.
+    /// User-defined key-value pairs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
-    /// When it was added. The leader sets it.
+    /// When the feature was added. Set by the leader.
     #[serde(default)]
     pub created_ms: u64,
-    /// When its description or parameters last changed. The leader sets it.
+    /// When the description or parameters last changed. Set by the leader.
     #[serde(default)]
     pub updated_ms: u64,
 }
 
 impl Feature {
-    /// One with a single value and no description.
+    /// Creates a scalar feature with no description.
     pub fn new(name: impl Into<String>, kind: FeatureType) -> Self {
-        let (collection, description, parameters, created_ms, updated_ms) = Default::default();
         Self {
             name: name.into(),
             kind,
-            collection,
-            description,
-            parameters,
-            created_ms,
-            updated_ms,
+            collection: None,
+            description: String::new(),
+            parameters: BTreeMap::new(),
+            created_ms: 0,
+            updated_ms: 0,
         }
     }
 }
@@ -134,47 +135,47 @@ impl Feature {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FeatureType {
-    /// Any text.
+    /// Any string.
     String,
-    /// With a sign and 64 bits.
+    /// A signed 64-bit integer.
     Integer,
-    /// Finite, with 64 bits.
+    /// A finite 64-bit float.
     Float,
 }
 
 api::displayed_as_written!(FeatureType);
 
-/// Several values in one feature.
+/// How a feature holds multiple values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Collection {
-    /// Any number of them.
+    /// Any number of values.
     List,
-    /// Equal ones count once.
+    /// Any number of values, with duplicates removed.
     Set,
-    /// Exactly so many floats.
+    /// Exactly this many floats.
     Vector(u32),
 }
 
-/// What the cluster knows about a group.
+/// The status of a feature group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FeatureGroupStatus {
-    /// The folder of its Parquet files.
+    /// The folder that holds the group's Parquet files.
     pub offline_uri: Option<String>,
-    /// When its specification last changed.
+    /// When the specification last changed.
     pub updated_ms: u64,
-    /// Why it cannot be deleted yet.
+    /// Why the group cannot be deleted yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// The name of a group as its user has written it.
+/// Returns the group's name as the user wrote it.
 pub fn title(group: &FeatureGroupRecord) -> &str {
     group.spec.title.as_deref().unwrap_or(crate::full_name::short(&group.id, group.project()))
 }
 
-/// The kind.
+/// The record kind for feature groups.
 #[derive(Debug)]
 pub struct FeatureGroup;
 
@@ -198,10 +199,12 @@ impl Kind for FeatureGroup {
             let text = format!("there are {GROUPS_MAX} feature groups already: delete some");
             return Err(Refusal::Invalid(text));
         }
+
         let (now, former) = (view.now.0, former.map(|it| &it.spec));
         check(group)
             .and_then(|()| former.map_or(Ok(()), |former| check_change(former, &group.spec)))
             .map_err(|why| Refusal::Invalid(format!("feature group `{}`: {why}", group.name)))?;
+
         for (place, feature) in group.spec.features.iter_mut().enumerate() {
             let known = former.and_then(|it| it.features.get(place));
             (feature.created_ms, feature.updated_ms) =
@@ -210,14 +213,17 @@ impl Kind for FeatureGroup {
                 feature.updated_ms = now;
             }
         }
+
         if former.is_none() {
-            // With the time, so that a new group of this name begins without the old one's history.
+            // The path includes the creation time, so a new group with the same name does not
+            // inherit the old history.
             let folder = |uri: &str| {
                 format!("{}/{}-{}/data", uri.trim_end_matches('/'), title(group), group.created_ms)
             };
             let offline_uri = group.spec.offline.as_deref().map(folder);
             group.status.offline_uri = offline_uri;
         }
+
         if former != Some(&group.spec) {
             group.status.updated_ms = now;
         }
@@ -232,6 +238,7 @@ impl Kind for FeatureGroup {
             (Desired::Deleted, None) => (Phase::Running, "it is being deleted".to_owned()),
             (Desired::Deleted, Some(why)) => (Phase::Running, format!("cannot delete it: {why}")),
         };
+
         let columns = [
             ("title", json!(title(group))),
             ("description", json!(spec.description)),
@@ -239,7 +246,9 @@ impl Kind for FeatureGroup {
             ("online", json!(spec.online)),
             ("offline", json!(spec.offline.is_some())),
         ];
-        // It never ends: then it would be archived, and deleted after `coordinator.retention`.
+
+        // A group has no end time. With one, it would be archived and then deleted after
+        // `coordinator.retention`.
         Row::new(phase, &reason, group.created_ms, None).with(columns)
     }
 
@@ -275,15 +284,18 @@ fn check(group: &FeatureGroupRecord) -> Result<(), String> {
     if !crate::full_name::same(name_of(title), &group.name) {
         return Err(format!("the title `{title}` belongs to `{}`", name_of(title)));
     }
+
     if spec.features.len() > FEATURES_MAX {
         let found = spec.features.len();
         return Err(format!("it has {found} features: expected at most {FEATURES_MAX}"));
     }
+
     let mut names = BTreeSet::new();
     for feature in &spec.features {
         let checked = check_feature(feature, &mut names);
         checked.map_err(|why| format!("feature {}: {why}", quoted(&feature.name)))?;
     }
+
     for (role, name) in [("identifier", &spec.identifier), ("event time", &spec.event_time)] {
         let found = spec.features.iter().find(|feature| feature.name == *name);
         let found = found
@@ -299,6 +311,7 @@ fn check(group: &FeatureGroupRecord) -> Result<(), String> {
     if spec.identifier == spec.event_time {
         return Err("the identifier and the event time must be different features".into());
     }
+
     check_stores(spec)?;
     check_text(&spec.description)
 }
@@ -307,6 +320,7 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
     if !spec.online && spec.offline.is_none() {
         return Err("it needs an online store, an offline store, or both".into());
     }
+
     let is_folder = |uri: &&String| {
         let path = object_path(uri).unwrap_or_default().trim_end_matches('/');
         let is_path = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
@@ -316,6 +330,7 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
         let found = quoted(uri);
         return Err(format!("the offline store is {found}: expected s3://BUCKET/PREFIX"));
     }
+
     match spec.ttl_seconds {
         Some(_) if !spec.online => Err("a time to live needs an online store".into()),
         Some(seconds) if !(1..=TTL_SECONDS_MAX).contains(&seconds) => {
@@ -325,7 +340,8 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
     }
 }
 
-/// `names`: those of the features before it, in lower case, because SQL ignores the case.
+/// Validates one feature. `seen_names` holds the earlier features' names in lower case, because SQL
+/// ignores case.
 fn check_feature(feature: &Feature, names: &mut BTreeSet<String>) -> Result<(), String> {
     let name = feature.name.to_lowercase();
     let length = feature.name.chars().count();
@@ -338,11 +354,13 @@ fn check_feature(feature: &Feature, names: &mut BTreeSet<String>) -> Result<(), 
     if !names.insert(name) {
         return Err("another feature has this name, perhaps with other capitals".into());
     }
+
     if let Some(Collection::Vector(size)) = feature.collection
         && (feature.kind != FeatureType::Float || !(1..=DIMENSIONS_MAX).contains(&size))
     {
         return Err(format!("expected a vector of 1 to {DIMENSIONS_MAX} floats"));
     }
+
     if feature.parameters.len() > PARAMETERS_MAX {
         return Err(format!("expected at most {PARAMETERS_MAX} parameters"));
     }
@@ -358,7 +376,7 @@ fn check_text(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// What is stored must keep its meaning.
+/// Rejects changes that would alter the meaning of stored data.
 fn check_change(former: &FeatureGroupSpec, spec: &FeatureGroupSpec) -> Result<(), String> {
     let fixed = [
         ("identifier", former.identifier == spec.identifier),
@@ -369,6 +387,7 @@ fn check_change(former: &FeatureGroupSpec, spec: &FeatureGroupSpec) -> Result<()
     if let Some((what, _)) = fixed.iter().find(|(_, is_same)| !is_same) {
         return Err(format!("its {what} cannot be changed: create another group"));
     }
+
     for (place, old) in former.features.iter().enumerate() {
         let is_same = |new: &Feature| {
             (&new.name, new.kind, new.collection) == (&old.name, old.kind, old.collection)

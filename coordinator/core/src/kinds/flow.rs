@@ -1,4 +1,5 @@
-//! Flows that are built in the console. They only describe: each run is a command with a copy of the flow.
+//! Data preparation flows built in the console. These records are passive: each run is a command
+//! with its own copy of the flow.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,21 @@ use super::kind::{Kind, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
 
-/// Steps that prepare a table.
+/// The record kind for flows: sequences of steps that prepare a table.
 #[derive(Debug)]
 pub struct Flow;
 
-/// What it says.
+/// The specification of a flow.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FlowSpec {
-    /// The flow file. `python/flow.rs` knows its keys.
+    /// The flow file, whose keys are defined in `python/flow.rs`.
     pub file: Map<String, Value>,
-    /// Where its runs publish their tables.
+    /// Where the flow's runs publish their tables.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
-    /// The encrypted passwords of its databases, by the names of their variables.
+    /// Encrypted database passwords, keyed by variable name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
 }
@@ -39,7 +40,7 @@ impl Kind for Flow {
         "cluster flow run flow.toml",
     ];
     type Spec = FlowSpec;
-    /// When it was last changed.
+    /// When the flow was last changed.
     type Status = u64;
 
     fn admit(
@@ -51,7 +52,8 @@ impl Kind for Flow {
         Ok(())
     }
 
-    /// A flow of a4043d3 keeps reading its tables as that release did.
+    /// Marks the sources of a flow saved by release a4043d3 as `legacy`, so they are still read as
+    /// that release read them.
     fn upgrade(_format: u32, mut record: Value) -> serde_json::Result<Value> {
         let file = record.pointer_mut("/spec/file").and_then(Value::as_object_mut);
         for (key, value) in file.into_iter().flatten() {
@@ -87,12 +89,14 @@ mod tests {
         let file = json!({ "source": { "uri": "a" }, "tables": { "b": {} }, "steps": [{}] });
         let spec: FlowSpec = serde_json::from_value(json!({ "file": file })).expect("valid");
         let mut record = RecordOf::<Flow>::of("f".to_owned(), "f".parse().expect("valid"), spec, 0);
+
         let mut upgraded = |format| {
             record.format = format;
             let stored = serde_json::to_vec(&record).expect("JSON");
             let found = AnyKind::upgrade(&Flow, &stored).expect("readable")?;
             Some(serde_json::from_slice::<Value>(&found).expect("JSON")["spec"]["file"].take())
         };
+
         let (source, other) = (json!({ "uri": "a", "legacy": true }), json!({ "legacy": true }));
         let expected = json!({ "source": source, "tables": { "b": other }, "steps": [{}] });
         assert_eq!([upgraded(1), upgraded(2)], [Some(expected), None]);

@@ -1,4 +1,5 @@
-//! Python functions of Lambda's API. They only describe: each invocation is a command with a copy of the code.
+//! Python functions created through the Lambda API. These records are passive: each invocation is a
+//! command with its own copy of the code.
 
 use api::ids::Name;
 use api::records::Phase;
@@ -11,24 +12,25 @@ use super::kind::{Kind, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
 
-/// The operation of a step that calls one.
+/// The operation name of a step that calls a function.
 pub const INVOKE: &str = "Invoke";
 
-/// A function.
+/// The record kind for Lambda functions.
 #[derive(Debug)]
 pub struct Function;
 
-/// What it says.
+/// The specification of a function.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FunctionSpec {
-    /// Its configuration as Lambda's API shows it, with the digest of its code.
+    /// The configuration as the Lambda API reports it, including the code digest.
     pub request: Value,
-    /// A folder with the archive of its code.
+    /// The source folder that holds the code archive.
     pub source: SourceId,
 }
 
-/// The name of the record. Lambda's names can have capitals and `_`, which tell functions apart.
+/// Returns the record name for a function. Lambda names can differ in only capitals or `_`, so such
+/// names get a hash suffix.
 pub fn name_of(function: &str) -> Name {
     function.parse().unwrap_or_else(|_| {
         let words = function.split(|it: char| !it.is_ascii_alphanumeric());
@@ -45,7 +47,7 @@ impl Kind for Function {
     const IS_ACTIVE: bool = false;
     const HOOKS: &'static Hooks = &Hooks { keeps_sources: true, ..Hooks::NONE };
     type Spec = FunctionSpec;
-    /// When it was last changed.
+    /// When the function was last changed.
     type Status = u64;
 
     fn admit(

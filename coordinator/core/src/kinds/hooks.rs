@@ -1,4 +1,5 @@
-//! Where the leader treats the records of a kind, or their children, in a special way. Most kinds need none of this.
+//! Hooks that make the leader treat one kind of record, or its children, specially. Most kinds need
+//! none.
 
 use std::borrow::Cow;
 
@@ -14,46 +15,54 @@ use crate::transaction::RecordKey;
 
 type Checked = Result<(), Refusal>;
 
-/// The special cases of a kind. What a hook writes is in the same transaction as the record.
+/// The special cases of a record kind. A hook's writes go in the same transaction as the record.
 #[derive(Debug)]
 pub struct Hooks {
-    /// Whether it says who may do what. It then cannot be stopped, and names no record of a project.
+    /// Whether the kind defines permissions. Such a record cannot be stopped and refers to no
+    /// record in a project.
     pub(crate) is_of_rights: bool,
-    /// Whether its names are those of jobs, too, so that one project has both.
+    /// Whether the kind shares a namespace with jobs, so that a record and a job with the same name
+    /// belong to the same project.
     pub(crate) shares_names_with_jobs: bool,
-    /// Whether a new one is refused while the budget of its project holds work back. Jobs and commands wait instead.
+    /// Whether new records are refused while the project's budget blocks work. Jobs and commands
+    /// wait instead.
     pub(crate) needs_budget: bool,
-    /// Whether [`View::spent`] has the spending of the project with its name.
+    /// Whether [`View::spent`] holds the spending of the project that has the record's name.
     pub(crate) sees_spending: bool,
-    /// The specification of an admitted record, or one with only those of its addresses that must be checked.
+    /// Returns the specification of an admitted record, or a reduced one with only the URIs that
+    /// must be checked.
     pub(crate) references: fn(&AnyRecord) -> Cow<'_, Value>,
-    /// A request was admitted.
+    /// Called after a request is admitted.
     pub(crate) applied: fn(&mut Draft, &Records, Applied<'_>) -> Checked,
-    /// A record with this name goes from one status to the next. What this writes to others does not make their readers due.
+    /// Called when the named record's status changes. Writes to other records do not trigger
+    /// reconciliation of their readers.
     pub(crate) reconciled: fn(&mut Draft, &Records, &Name, [&Value; 2], Millis),
-    /// A user wants to delete what has this name at once, and not when it is no longer used.
+    /// Called when a user wants to delete the named record immediately, instead of once it is no
+    /// longer used.
     pub(crate) check_unused: fn(&View<'_>, &str) -> Checked,
-    /// A user deletes a record.
+    /// Called when a user deletes a record.
     pub(crate) deleting: fn(&mut Draft, &Records, &RecordKey) -> Checked,
-    /// A record is removed, for whatever reason. Its name is free from now on.
+    /// Called when a record is removed for any reason, which frees its name.
     pub(crate) removed: fn(&mut Draft, &Records, &AnyRecord, Millis),
-    /// The name of a record that needs a model until it ends.
+    /// Returns the name of a record that needs the given model until that record ends.
     pub(crate) uses: fn(&View<'_>, &ModelId) -> Option<Name>,
-    /// Whether it can run again after its end, so that an archived record needs its source folders, too.
+    /// Whether an ended record can run again, so its source folders must be kept even after it is
+    /// archived.
     pub keeps_sources: bool,
-    /// Whether its command has the user's files. That command stays in Raft and does not expire, no other one takes its
-    /// name, and users cannot resume or delete it.
+    /// Whether the record's command holds the user's files. That command stays in Raft and never
+    /// expires, its name cannot be reused, and users cannot resume or delete it.
     pub(crate) keeps_command: bool,
-    /// Whether a new record may wait until the names of its children are claimed in the store. Its clients must not read
-    /// its status from the response.
+    /// Whether a new record may wait until its children's names are claimed in the store. If so,
+    /// clients must not read its status from the response.
     pub(crate) starts_after_claims: bool,
-    /// Whether its replicas can serve a model that is not approved.
+    /// Whether the record's replicas can serve an unapproved model.
     pub(crate) skips_approval: bool,
-    /// Whether its replicas take over from its earlier ones of the same variant.
+    /// Whether new replicas take over from the record's earlier replicas of the same variant.
     pub(crate) rolls_out: bool,
-    /// The reason that the tasks of a child are given when it is stopped.
+    /// The reason given to a child's tasks when the child is stopped.
     pub(crate) stopped_by: &'static str,
-    /// What shows that its children are in use. `None`: they are never reported as idle.
+    /// How to tell that the record's children are in use. `None` if they are never reported as
+    /// idle.
     pub(crate) activity: Option<Activity>,
 }
 
@@ -84,17 +93,17 @@ impl Hooks {
 /// A request that was admitted.
 pub(crate) struct Applied<'a> {
     pub(crate) record: &'a AnyRecord,
-    /// The member `edit` of the request, which the record does not keep.
+    /// The request's `edit` field, which is not stored in the record.
     pub(crate) edit: Option<Value>,
     pub(crate) user: &'a str,
     pub(crate) now: Millis,
 }
 
-/// What shows that a workload is in use.
+/// How to tell that a workload is in use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Activity {
-    /// Its replicas get requests.
+    /// The workload's replicas receive requests.
     Requests,
-    /// It reports in this metric since when it is not used, in seconds of Unix time.
+    /// The workload reports the start of its idle period in this metric, in Unix seconds.
     IdleSince(&'static str),
 }

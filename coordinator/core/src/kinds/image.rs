@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
+use api::ids::NameError;
 use api::protocol::events::ModelFact;
 use api::records::{DEFAULT_PROJECT, Phase};
 use api::spec::command::CommandSpec;
-use api::spec::image::{Reference, check_digest, check_repository, check_tag};
+use api::spec::image::{ImageReferenceError, Reference, check_digest, check_repository, check_tag};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -18,34 +19,36 @@ use crate::decision::Refusal;
 use crate::full_name;
 use crate::records::Records;
 
-/// Of the status as JSON: about 2,000 images. Each push writes all of it.
+/// Maximum JSON size of the status, enough for about 2,000 images. Every push rewrites the whole
+/// status.
 const STATUS_BYTES_MAX: usize = 512 << 10;
 const HOSTS_MAX: usize = 64;
 
-/// A repository of images. Its record stays in Raft.
+/// The record kind for image repositories. These records stay in Raft.
 #[derive(Debug)]
 pub struct Image;
 
-/// Which repository it is.
+/// The specification of an image repository.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RepositorySpec {
-    /// Its name, which can have more characters than that of the record.
+    /// The repository name, which allows more characters than a record name.
     pub repository: String,
-    /// What a request changes. The record does not keep it.
+    /// The change that a request makes. Not stored in the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub edit: Option<Edit>,
 }
 
-/// A change of a repository.
+/// A change to a repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Edit {
-    /// Adds an image whose content is in the store. Its tags move to it.
+    /// Adds an image whose content is already in the store, and removes its tags from any other
+    /// image.
     Put {
-        /// That of its manifest.
+        /// The manifest digest.
         digest: String,
-        /// The leader sets its time.
+        /// The image's metadata. The leader sets the push time.
         image: Stored,
         /// See [`Repository::hosts`].
         hosts: Vec<String>,
@@ -54,13 +57,13 @@ pub enum Edit {
     Remove(String),
 }
 
-/// What a repository has.
+/// The contents of an image repository.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Repository {
-    /// By the digests of their manifests.
+    /// The images, keyed by manifest digest.
     pub images: BTreeMap<String, Stored>,
-    /// The names that the HTTP ports had at pushes, as `HOST:PORT`, the newest first.
+    /// The `HOST:PORT` names of the cluster's HTTP ports at the time of each push, newest first.
     pub hosts: Vec<String>,
 }
 
@@ -68,33 +71,33 @@ pub struct Repository {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stored {
-    /// That of its manifest.
+    /// The manifest's media type.
     pub media_type: String,
-    /// The size of its layers and its description, as they are stored.
+    /// The stored size of the image's layers and description.
     pub bytes: u64,
-    /// When it was last pushed.
+    /// When the image was last pushed.
     pub pushed_ms: u64,
-    /// Each belongs to one image of the repository.
+    /// The image's tags. A tag belongs to only one image in the repository.
     pub tags: BTreeSet<String>,
-    /// Of an index: the digests of its manifests.
+    /// For an index, the digests of the manifests that it lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<String>,
 }
 
 impl Repository {
-    /// The image with this tag or digest, and its digest.
+    /// Looks up an image by tag or digest, and returns it with its digest.
     pub fn find(&self, version: &str) -> Option<(&String, &Stored)> {
         self.images
             .iter()
             .find(|(digest, image)| *digest == version || image.tags.contains(version))
     }
 
-    /// Whether an index has the manifest with this digest.
+    /// Returns whether any index lists the manifest with this digest.
     pub fn has_part(&self, digest: &str) -> bool {
         self.images.values().any(|image| image.parts.iter().any(|part| part == digest))
     }
 
-    /// All tags, sorted.
+    /// Returns all tags, sorted.
     pub fn tags(&self) -> BTreeSet<&str> {
         self.images.values().flat_map(|image| &image.tags).map(String::as_str).collect()
     }
@@ -105,18 +108,20 @@ impl Repository {
         }
         image.tags.extend(self.images.remove(&digest).into_iter().flat_map(|former| former.tags));
         self.images.insert(digest, image);
+
         self.hosts.retain(|host| !hosts.contains(host));
         self.hosts.splice(..0, hosts);
         self.hosts.truncate(HOSTS_MAX);
     }
 
-    /// `None`: there is no such image.
+    /// Removes a tag or an image. Returns `None` if there is no such image.
     fn remove(&mut self, version: &str) -> Option<()> {
         let digest = self.find(version)?.0.clone();
         let tags = &mut self.images.get_mut(&digest)?.tags;
         if tags.remove(version) && !tags.is_empty() {
             return Some(());
         }
+
         for part in self.images.remove(&digest)?.parts {
             if !self.has_part(&part) && self.images.get(&part).is_some_and(|it| it.tags.is_empty())
             {
@@ -127,8 +132,8 @@ impl Repository {
     }
 }
 
-/// The name of the record of a repository. No other repository or project has it.
-pub fn record_name(project: &str, repository: &str) -> Result<Name, String> {
+/// Returns the record name for a repository, which is unique across repositories and projects.
+pub fn record_name(project: &str, repository: &str) -> Result<Name, RecordNameError> {
     check_repository(repository)?;
     let plain = match project {
         DEFAULT_PROJECT => repository.to_owned(),
@@ -137,33 +142,36 @@ pub fn record_name(project: &str, repository: &str) -> Result<Name, String> {
     if let Some(name) = plain.parse().ok().filter(|_| !repository.contains("--")) {
         return Ok(name);
     }
+
     let words =
         repository.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let start = format!("{:.44}", Vec::from_iter(words).join("-"));
     let hash = blake3::hash(format!("{project} {repository}").as_bytes()).to_hex();
     let name = format!("{}--{}", start.trim_end_matches('-'), &hash[..16]);
-    name.parse::<Name>().map_err(|error| error.to_string())
+    Ok(name.parse::<Name>()?)
 }
 
-/// The digest of the image that a name means among the records of one project. `None`: the project keeps no such image.
+/// Resolves an image name to a digest within one project's records. Returns `None` if the project
+/// has no such image.
 pub fn resolve(records: &Records, name: &str) -> Option<String> {
     resolve_as(records, name, None)
 }
 
-/// The same, but `former` stays if the repository still has it.
+/// Like [`resolve`], but keeps the `previous` digest if the repository still has it.
 fn resolve_as(records: &Records, name: &str, former: Option<&str>) -> Option<String> {
     let (project, name) =
         (records.only_project().unwrap_or(DEFAULT_PROJECT), Reference::parse(name).ok()?);
     let id = record_name(project, full_name::short(&name.repository, project)).ok()?;
     let found = &records.get_live(Image::NAME, id.as_str())?.json;
     let kept = serde_json::from_slice::<RecordOf<Image>>(found).ok()?.status;
+
     let is_ours =
         name.is_of_cluster() || name.host.as_ref().is_some_and(|it| kept.hosts.contains(it));
     let found = former.and_then(|digest| kept.find(digest)).or_else(|| kept.find(name.version()));
     found.filter(|_| is_ours).map(|(digest, _)| digest.clone())
 }
 
-/// Gives a command the digests of the kept images in which it runs. A rerun keeps those of its original.
+/// Pins a command's cluster-hosted images to their digests. A rerun keeps the original's digests.
 pub(crate) fn pin_command(records: &Records, spec: &mut CommandSpec) {
     if let Some(image) = &mut spec.image {
         image.digest = resolve_as(records, &image.name, image.digest.as_deref());
@@ -171,12 +179,12 @@ pub(crate) fn pin_command(records: &Records, spec: &mut CommandSpec) {
     spec.transform.iter_mut().for_each(|work| pin_model(records, &mut work.model));
 }
 
-/// The same for the programs of a model.
+/// Pins the images of a model's programs to their digests.
 pub(crate) fn pin_model(records: &Records, model: &mut ModelFact) {
     model.programs_mut().for_each(|program| pin_command(records, program));
 }
 
-/// Gives new replicas of a model the images of those that run.
+/// Copies the image digests of a model's running replicas to its new replicas.
 pub(crate) fn keep_pins(former: &ModelFact, model: &mut ModelFact) {
     for (former, program) in former.programs().zip(model.programs_mut()) {
         if let (Some(former), Some(image)) = (&former.image, &mut program.image) {
@@ -202,11 +210,13 @@ impl Kind for Image {
         view: &View<'_>,
     ) -> Result<(), Refusal> {
         let name = record.spec.repository.clone();
-        let expected = record_name(record.project(), &name).map_err(Refusal::Invalid)?;
+        let expected = record_name(record.project(), &name)
+            .map_err(|error| Refusal::Invalid(error.to_string()))?;
         if expected != record.name {
             let text = format!("the record of the image `{name}` must have the name `{expected}`");
             return Err(Refusal::Invalid(text));
         }
+
         match record.spec.edit.take() {
             None => {}
             Some(Edit::Remove(version)) => {
@@ -219,9 +229,14 @@ impl Kind for Image {
             }
             Some(Edit::Put { digest, image, hosts }) => {
                 for named in image.parts.iter().chain([&digest]) {
-                    check_digest(named).map_err(Refusal::Invalid)?;
+                    check_digest(named).map_err(|error| Refusal::Invalid(error.to_string()))?;
                 }
-                image.tags.iter().try_for_each(|it| check_tag(it)).map_err(Refusal::Invalid)?;
+                image
+                    .tags
+                    .iter()
+                    .try_for_each(|it| check_tag(it))
+                    .map_err(|error| Refusal::Invalid(error.to_string()))?;
+
                 record.status.put(digest, Stored { pushed_ms: view.now.0, ..image }, hosts);
                 if json!(record.status).to_string().len() > STATUS_BYTES_MAX {
                     return Err(Refusal::Invalid(format!(
@@ -244,3 +259,16 @@ impl Kind for Image {
             .with(Self::COLUMNS.iter().zip(values))
     }
 }
+
+/// No record name can be derived from an image repository.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordNameError {
+    /// The repository's name is malformed.
+    #[error(transparent)]
+    Repository(#[from] ImageReferenceError),
+    /// The derived name is not a valid record name.
+    #[error(transparent)]
+    Name(#[from] NameError),
+}
+
+api::error_into_message!(RecordNameError);

@@ -1,4 +1,5 @@
-//! What a kind of records defines.
+//! The [`Kind`] trait, which defines how one type of user-visible record (a model, an endpoint,
+//! ...) is validated, listed and reconciled.
 
 use std::collections::BTreeMap;
 
@@ -25,43 +26,46 @@ pub type RecordOf<K> = Record<<K as Kind>::Spec, <K as Kind>::Status>;
 /// A record without its specification and status.
 pub type Envelope = Record<IgnoredAny, IgnoredAny>;
 
-/// A kind of records. All its functions are pure.
+/// A type of record. All of the trait's functions must be pure.
 pub trait Kind: Sized + Sync {
-    /// Its name in keys, commands and messages.
+    /// The kind's name in keys, commands and messages.
     const NAME: &'static str;
-    /// The format in which this release writes its records.
+    /// The format version in which this release writes the records.
     const FORMAT: u32 = 1;
-    /// The columns of [`Kind::row`]. One that ends with a dot stands for all that begin with it.
+    /// The columns of [`Kind::row`]. A name that ends with a dot covers all columns with that
+    /// prefix.
     const COLUMNS: &'static [&'static str] = &[];
-    /// Whether it has a [`Kind::reconcile`].
+    /// Whether the kind implements [`Kind::reconcile`].
     const IS_ACTIVE: bool = true;
     /// Whether a record that has not changed for a while leaves Raft, although it has not ended.
     const IS_ARCHIVED_WHEN_IDLE: bool = false;
-    /// Whether users can change a record of it that another record has created.
+    /// Whether users can change a record of this kind that another record created.
     const IS_OPEN_TO_USERS: bool = false;
     /// Whether only administrators can create, change and delete its records.
     const IS_FOR_ADMINISTRATORS: bool = false;
-    /// What several are called, unless that is its name with an `s`.
+    /// The plural name, if it is not the name plus `s`.
     const PLURAL: Option<&'static str> = None;
-    /// What it is for, and the commands that create the first one.
+    /// Help for a user who has no such records yet: a description, and the commands that create the
+    /// first one.
     const FIRST: [&'static str; 2] = [
         "They appear here when a command, SageMaker's API or MLflow's creates them.",
         "cluster --help",
     ];
-    /// Its special cases in the leader.
+    /// The kind's special cases in the leader.
     const HOOKS: &'static Hooks = &Hooks::NONE;
-    /// What users ask for.
+    /// The desired state, as requested by the user.
     type Spec: Serialize + DeserializeOwned;
-    /// What has become of it.
+    /// The observed state.
     type Status: Serialize + DeserializeOwned + Default;
 
-    /// The id of the record that a request creates or changes. A kind with versions answers `NAME:VERSION`.
+    /// Returns the id of the record that a request creates or changes. A versioned kind returns
+    /// `NAME:VERSION`.
     fn id(name: &Name, _spec: &Self::Spec, _view: &View<'_>) -> Result<String, Refusal> {
         Ok(name.to_string())
     }
 
-    /// Checks the specification of a record that is created or changed, and fills in defaults. `former`: the record
-    /// before the change.
+    /// Validates the specification of a new or changed record, and fills in defaults. `_previous`
+    /// is the record before the change.
     fn admit(
         _record: &mut RecordOf<Self>,
         _former: Option<&RecordOf<Self>>,
@@ -70,63 +74,67 @@ pub trait Kind: Sized + Sync {
         Ok(())
     }
 
-    /// Turns a record in an earlier `format` into one in the next format.
+    /// Converts a record from an earlier format version to the next one.
     fn upgrade(_format: u32, record: Value) -> serde_json::Result<Value> {
         Ok(record)
     }
 
-    /// What lists filter and sort by, besides the envelope. By default, the record only describes something.
+    /// Returns the fields that lists filter and sort by, besides the envelope. The default suits a
+    /// passive record.
     fn row(record: &RecordOf<Self>) -> Row {
         Row::of_description(record.created_ms)
     }
 
-    /// What it was made from, and what it has made.
+    /// Returns the record's lineage: its inputs and outputs.
     fn links(_record: &RecordOf<Self>) -> Links {
         Links::default()
     }
 
-    /// The copies of folders in the store that it needs, also for a rerun after its end. Old ones are deleted otherwise.
+    /// Returns the source folders in the store that the record needs, including for a rerun after
+    /// it ends. Old folders that no record needs are deleted.
     fn sources(_record: &RecordOf<Self>) -> Vec<SourceId> {
         Vec::new()
     }
 
-    /// Moves the status one step towards the specification, and says what else is to be done. It looks at what is, not
-    /// at what has happened, so a new leader simply calls it again.
+    /// Moves the status one step towards the specification, and returns any other work to do. This
+    /// depends only on current state, not on past events, so a new leader simply calls it again.
     ///
-    /// The leader calls it when the record, a child or a record that it has read changes, when a task has ended, and
-    /// at the time that it has asked for. The status and the actions are committed together.
+    /// The leader calls this when the record, a child or a record that it read changes, when a task
+    /// ends, and at the requested wake time. The status and the actions are committed together.
     fn reconcile(_record: &mut RecordOf<Self>, _view: &View<'_>) -> Plan {
         Plan::default()
     }
 }
 
-/// What lists know about a record, besides its envelope.
+/// The fields of a record that lists use, besides its envelope.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Row {
-    /// Its state. A record that only describes something has succeeded.
+    /// The record's phase. A passive record counts as succeeded.
     pub phase: Phase,
-    /// Why it is in this state.
+    /// Why the record is in this phase.
     pub reason: String,
-    /// When it was created.
+    /// When the record was created.
     pub created_ms: u64,
-    /// When it ended. From then on, only a user can change it; until then, the leader keeps looking at it.
+    /// When the record ended. Until then the leader keeps reconciling it; afterwards only a user
+    /// can change it.
     pub ended_ms: Option<u64>,
-    /// Numbers and texts, by the names in [`Kind::COLUMNS`]. Fronts show `done` and `total` as progress.
+    /// Numbers and strings, keyed by the names in [`Kind::COLUMNS`]. Frontends show `done` and
+    /// `total` as progress.
     pub columns: BTreeMap<String, Value>,
 }
 
 impl Row {
-    /// A row without columns.
+    /// Creates a row without columns.
     pub(super) fn new(phase: Phase, reason: &str, created_ms: u64, ended_ms: Option<u64>) -> Self {
         Self { phase, reason: reason.to_owned(), created_ms, ended_ms, columns: BTreeMap::new() }
     }
 
-    /// The row of a record that only describes something.
+    /// Creates the row for a passive record, which only stores data and runs nothing.
     pub(super) fn of_description(created_ms: u64) -> Self {
         Self::new(Phase::Succeeded, "created", created_ms, Some(created_ms))
     }
 
-    /// The same with more columns.
+    /// Adds columns to the row.
     pub(super) fn with(
         mut self,
         columns: impl IntoIterator<Item = (impl ToString, Value)>,
@@ -136,35 +144,39 @@ impl Row {
     }
 }
 
-/// What is to be done for a record.
+/// The work that [`Kind::reconcile`] requests for a record.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// Changes of its children. If the leader refuses one, it makes none, and asks again with [`View::refusal`].
+    /// Changes to the record's children. If the leader refuses one, it applies none and reconciles
+    /// again with [`View::refusal`] set.
     pub actions: Vec<Action>,
-    /// The slow work that it needs. The leader starts what is new, and forgets what is no longer named.
+    /// The background tasks that the record needs. The leader starts new ones and forgets those no
+    /// longer listed.
     pub tasks: Vec<Task>,
-    /// When to look at it again, even if nothing has changed.
+    /// When to reconcile again, even if nothing has changed.
     pub wake: Option<Millis>,
-    /// If it is being deleted: its record must stay for now.
+    /// During deletion: whether the record must stay for now.
     pub holds: bool,
-    /// Its record is removed. Its children, which must have ended, stay.
+    /// Whether to remove the record. Its children, which must have ended, are kept.
     pub is_over: bool,
-    /// If it is being deleted: the folder in the store that is deleted with it.
+    /// During deletion: the store folder to delete with the record.
     pub folder: Option<String>,
-    /// If it is being deleted: it has folders in the store like a workload, which are deleted with it.
+    /// During deletion: whether the record has store folders like a workload's, which are deleted
+    /// with it.
     pub owns_folders: bool,
 }
 
-/// A change of a child. New children get the user, the project and the tags of their parent.
+/// A change to a child record. New children inherit their parent's user, project and tags.
 #[derive(Clone, Debug)]
 pub enum Action {
     /// Starts a workload, or changes the replicas that have this name.
     Submit(Spec),
     /// Creates or changes a record of another kind.
     Apply(Apply),
-    /// The same for a record that is no child, such as an endpoint: it outlives this one, and users can change it.
+    /// Like `Apply`, but for a record that is not a child, such as an endpoint: it outlives this
+    /// record, and users can change it.
     ApplyUnowned(Apply),
-    /// Starts a command again that has ended, with this specification. It finds what it has saved.
+    /// Restarts an ended command with this specification. The command keeps its saved files.
     Resume(RecordKey, Spec),
     /// Stops a child.
     Stop(RecordKey),
@@ -172,7 +184,7 @@ pub enum Action {
     Delete(RecordKey),
 }
 
-/// A [`Kind`] whose types the caller does not know.
+/// A type-erased [`Kind`] that works on JSON.
 #[allow(missing_docs, reason = "see `Kind`")]
 pub trait AnyKind: Sync {
     fn name(&self) -> &'static str;
@@ -193,18 +205,19 @@ pub trait AnyKind: Sync {
         former: Option<&AnyRecord>,
         view: &View<'_>,
     ) -> Result<AnyRecord, Refusal>;
-    /// A stored record in the present format. `None`: it has this format already.
+    /// Converts a stored record to the current format. Returns `None` if it is already current.
     fn upgrade(&self, json: &[u8]) -> serde_json::Result<Option<Vec<u8>>>;
     fn row(&self, json: &[u8]) -> serde_json::Result<Row>;
-    /// What lists know about a record. If only its envelope can be read, the error is its reason.
+    /// Returns a record's envelope and list row. If only the envelope is readable, the row's reason
+    /// holds the parse error.
     fn listed(&self, json: &[u8]) -> serde_json::Result<(Envelope, Row)>;
     fn links(&self, json: &[u8]) -> serde_json::Result<Links>;
     fn sources(&self, json: &[u8]) -> serde_json::Result<Vec<SourceId>>;
-    /// Those of a record that does not exist yet.
+    /// Returns the source folders for a record that does not exist yet.
     fn sources_of_spec(&self, name: &Name, spec: &Value) -> Vec<SourceId>;
-    /// The addresses in a specification.
+    /// Returns the URIs in a specification.
     fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<Address>>;
-    /// Also returns the new status.
+    /// Returns the new status along with the plan.
     fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)>;
 }
 
@@ -265,6 +278,7 @@ impl<K: Kind> AnyKind for K {
         if former.is_none() {
             filled.status = serde_json::to_value(K::Status::default()).map_err(invalid)?;
         }
+
         let mut typed: RecordOf<K> = convert(&filled).map_err(invalid)?;
         let former: Option<RecordOf<K>> = former.map(convert).transpose().map_err(invalid)?;
         K::admit(&mut typed, former.as_ref(), view)?;
@@ -276,6 +290,7 @@ impl<K: Kind> AnyKind for K {
         struct Numbered {
             format: Option<u32>,
         }
+
         let found = serde_json::from_slice::<Numbered>(json)?.format.unwrap_or(1);
         if found > K::FORMAT {
             let text = format!("it has format {found}, expected at most {}", K::FORMAT);
@@ -284,6 +299,7 @@ impl<K: Kind> AnyKind for K {
         if found == K::FORMAT {
             return Ok(None);
         }
+
         let upgrade = |record, format| K::upgrade(format, record);
         let record = (found..K::FORMAT).try_fold(serde_json::from_slice(json)?, upgrade)?;
         let record = RecordOf::<K> { format: K::FORMAT, ..convert::<RecordOf<K>>(&record)? };
@@ -302,8 +318,10 @@ impl<K: Kind> AnyKind for K {
                 return Ok((serde_json::from_slice(json)?, Row { reason, ..Row::default() }));
             }
         };
+
         let mut row = K::row(&typed);
         row.columns.extend(K::links(&typed).columns());
+
         let project = typed.project.clone();
         let Record { format, id, name, owner, tags, parent, created_ms, revision, desired, .. } =
             typed;

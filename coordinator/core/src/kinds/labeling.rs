@@ -11,7 +11,7 @@ use api::spec::command::{CommandSpec, KIND_COMMAND};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-pub use self::spec::{ACCURACY, LabelingSpec, TaskType};
+pub use self::spec::{ACCURACY, LabelingSpec, LabelingSpecError, TaskType};
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::publish;
@@ -26,33 +26,33 @@ pub const KIND_LABELING: &str = "labeling";
 #[derive(Debug)]
 pub struct Labeling;
 
-/// What has become of a labeling job.
+/// The status of a labeling job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LabelingStatus {
-    /// Its state.
+    /// The job's phase.
     pub phase: Phase,
-    /// Why.
+    /// Why the job is in this phase.
     pub reason: String,
     /// Whether the command that checks the data was submitted.
     pub has_check: bool,
     /// Whether the editor was submitted.
     pub has_editor: bool,
-    /// The id of the later of the two.
+    /// The id of the most recent command: the check or the editor.
     pub command: Option<Name>,
-    /// Number of all items.
+    /// Total number of items.
     pub items: u64,
     /// Number of items that people have labelled.
     pub human: u64,
     /// Number of items that a model has labelled.
     pub machine: u64,
-    /// Number of items that all their people have skipped.
+    /// Number of items that every assigned labeler skipped.
     pub skipped: u64,
-    /// Number of all answers of people.
+    /// Total number of answers from human labelers.
     pub answers: u64,
     /// The measured accuracy of the model's labels.
     pub accuracy: Option<f64>,
-    /// When it ended.
+    /// When the job ended.
     pub ended_ms: Option<u64>,
 }
 
@@ -81,11 +81,13 @@ impl Kind for Labeling {
         _: &View<'_>,
     ) -> Result<(), Refusal> {
         let name = &record.name;
-        // The same again ends a stop, so that its command can be resumed.
+        // Reapplying the same spec is allowed: it clears a stop, so that the command can be
+        // resumed.
         if former.is_some_and(|former| former.spec != record.spec) {
             let text = format!("labeling job `{name}` already exists: choose another name");
             return Err(Refusal::Exists(text));
         }
+
         let invalid = |problem| Refusal::Invalid(format!("labeling job `{name}`: {problem}"));
         record.spec.check().map_err(invalid)
     }
@@ -112,6 +114,7 @@ impl Kind for Labeling {
             }
             Some(_) | None => return plan,
         };
+
         if record.desired != Desired::Running {
             status.end(Phase::Stopped, "stopped by a user", view.now.0);
         } else if let Some(refusal) = &view.refusal {
@@ -126,7 +129,7 @@ impl Kind for Labeling {
 }
 
 impl LabelingStatus {
-    /// Number of items that have a label.
+    /// Returns the number of items that have a label.
     pub fn labelled(&self) -> u64 {
         self.human.saturating_add(self.machine)
     }
@@ -136,7 +139,8 @@ impl LabelingStatus {
         self.ended_ms.get_or_insert(now_ms);
     }
 
-    /// Takes over the state of a command, also if a user resumes that. Returns whether the editor is due.
+    /// Copies the state of a child command, even one that a user resumed. Returns whether the
+    /// editor should start now.
     fn follow(&mut self, command: &Workload<CommandSpec>, now_ms: u64) -> bool {
         let Workload { id, spec, status: of, .. } = command;
         for (name, number) in [
@@ -150,11 +154,13 @@ impl LabelingStatus {
         }
         self.accuracy = of.metrics.get("accuracy").copied().filter(|_| self.machine > 0);
         self.command = Some(id.clone());
+
         let phase = publish::phase(&spec.outputs, of);
-        // Only a check that says so has written the output.
+        // The check has written the output only if it reports `complete`.
         if phase == Phase::Succeeded && !spec.app && of.metrics.get("complete") != Some(&1.0) {
             return true;
         }
+
         let last = of.first_cause.as_ref().filter(|it| it.generation == of.generation);
         let is_preparing = of.phase == Phase::Starting || of.phase == Phase::Running;
         (self.phase, self.reason) = match (phase, last.map(|failure| &failure.cause)) {
@@ -168,6 +174,7 @@ impl LabelingStatus {
             (Phase::Starting | Phase::Running, _) => (Phase::Starting, "checking the data".into()),
             _ => (phase, of.reason.clone()),
         };
+
         self.ended_ms = phase.is_terminal().then(|| of.ended_ms.unwrap_or(now_ms));
         false
     }

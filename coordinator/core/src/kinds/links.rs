@@ -1,5 +1,5 @@
-//! Lineage: what a record was made from, and what it has made. Each kind names its links, and the index finds the other
-//! ends, so nothing more is stored.
+//! Lineage: the inputs and outputs of each record. Every kind declares its own links and the index
+//! finds the reverse direction, so nothing extra is stored.
 
 use std::collections::BTreeMap;
 
@@ -11,36 +11,38 @@ use api::{JobSpec, ModelId};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-/// The field with the inputs of a record.
+/// The index field that holds a record's inputs.
 pub const INPUTS: &str = "inputs";
-/// The field with its outputs.
+/// The index field that holds a record's outputs.
 pub const OUTPUTS: &str = "outputs";
-/// The channel with the model from which a job starts.
+/// The channel that holds a job's base model.
 const BASE_CHANNEL: &str = "model";
 
 /// One end of a link.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Node {
-    /// A record. Jobs and commands are runs here, because a model does not know which of them has made it.
+    /// A record. Jobs and commands both count as runs, because a model does not record which of the
+    /// two produced it.
     Record(Reference),
-    /// A file, a folder or a prefix, by its address.
+    /// The URI of a file, folder or prefix.
     Data(String),
     /// A container image.
     Image(String),
 }
 
 impl Node {
-    /// The record of any kind with this id.
+    /// Creates the node for a record of any kind.
     pub fn record(kind: &str, id: impl ToString) -> Self {
         let kind = if RUN_KINDS.contains(&kind) { KIND_RUN } else { kind };
         Self::Record(Reference { kind: kind.to_owned(), id: id.to_string() })
     }
 
-    /// The data at an address.
+    /// Creates a data node with a normalized URI.
     pub fn data(uri: &str) -> Self {
         let Some(path) = uri.strip_prefix("file:///").or(uri.strip_prefix('/')) else {
             return Self::Data(uri.trim_end_matches('/').to_owned());
         };
+
         let mut parts = Vec::new();
         for part in path.split('/') {
             match part {
@@ -52,7 +54,7 @@ impl Node {
         Self::Data(format!("file:///{}", parts.join("/")))
     }
 
-    /// No other node has this text.
+    /// Returns a string that uniquely identifies the node.
     pub fn key(&self) -> String {
         match self {
             Self::Record(record) => record.to_string(),
@@ -61,13 +63,15 @@ impl Node {
         }
     }
 
-    /// A short name for what is no record. SageMaker's API calls it an artifact.
+    /// Returns a short id for a data or image node, which SageMaker calls an artifact. Returns
+    /// `None` for a record.
     pub fn hash(&self) -> Option<String> {
         let (Self::Data(text) | Self::Image(text)) = self else { return None };
         Some(api::hex(&Sha256::digest(text)[..16]))
     }
 
-    /// What the field of a record contains if it names exactly this node.
+    /// Returns the substring that a record's index field contains if the record links to exactly
+    /// this node.
     pub fn line(&self) -> String {
         format!("\n{}\t", self.key())
     }
@@ -78,32 +82,32 @@ impl Node {
 pub struct Link {
     /// The other end.
     pub node: Node,
-    /// Its role, such as the name of a channel.
+    /// The link's role, such as a channel name.
     pub label: String,
     /// The digest of the data when they were read.
     pub digest: Option<String>,
 }
 
 impl Link {
-    /// One without a digest.
+    /// Creates a link without a digest.
     pub fn new(node: Node, label: impl Into<String>) -> Self {
         Self { node, label: label.into(), digest: None }
     }
 }
 
-/// The links of a record. Only one of two records names the link between them.
+/// The links of a record. A link between two records is declared by only one of them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Links {
-    /// What it was made from.
+    /// The data, images and records that this record was made from.
     pub inputs: Vec<Link>,
-    /// What it has made. Data count from its end.
+    /// The record's outputs. Output data counts as written when the record ends.
     pub outputs: Vec<Link>,
-    /// When it read its inputs; absent: when it was created.
+    /// When the record read its inputs. `None` means at creation.
     pub read_ms: Option<u64>,
 }
 
 impl Links {
-    /// The fields by which the index finds them.
+    /// Returns the index fields that make the links searchable.
     pub(super) fn columns(&self) -> impl Iterator<Item = (String, Value)> {
         let line = |link: &Link| link.node.line() + &link.node.hash().unwrap_or_default();
         let sides = [(INPUTS, &self.inputs), (OUTPUTS, &self.outputs)].into_iter();
@@ -120,11 +124,14 @@ impl Links {
             channels.remove(BASE_CHANNEL);
             Link::new(Node::record(KIND_MODEL, base), "starts from")
         });
+
         let mut links = Self::of_run(&channels, &status.tracking, status.started_ms);
         links.inputs.extend(base);
+
         let request = spec.requested.as_ref().map_or(&Value::Null, |it| &it.request);
         let image = request["AlgorithmSpecification"]["TrainingImage"].as_str();
         links.inputs.extend(image.map(|name| Link::new(Node::Image(name.to_owned()), "image")));
+
         let outputs = spec.outputs().iter();
         links.outputs.extend(outputs.map(|it| Link::new(Node::data(&it.uri), &it.folder)));
         links
@@ -139,13 +146,16 @@ impl Links {
             let named = number.and_then(|it| request["ProcessingInputs"][it]["InputName"].as_str());
             link.label = named.unwrap_or(&link.label).to_owned();
         }
+
         let image = (request["AlgorithmSpecification"]["TrainingImage"].as_str())
             .or(request["AppSpecification"]["ImageUri"].as_str())
             .or(spec.image.as_ref().map(|image| image.name.as_str()));
         links.inputs.extend(image.map(|name| Link::new(Node::Image(name.to_owned()), "image")));
         let model = spec.model.as_ref().and_then(|model| model.id.as_ref());
         links.inputs.extend(model.map(|id| Link::new(Node::record(KIND_MODEL, id), "model")));
-        // Few training jobs write this archive, and the record does not say which.
+
+        // Skip the saved output archive: few training jobs write it, and the record does not say
+        // which do.
         let outputs =
             spec.outputs.iter().filter(|it| request.is_null() || it.folder != SAVED_OUTPUT);
         let configs = &request["ProcessingOutputConfig"]["Outputs"];
@@ -156,7 +166,7 @@ impl Links {
         links
     }
 
-    /// The channels of a run, and the data that its program has logged.
+    /// Builds input links from a run's channels and the datasets that its program logged.
     pub(super) fn of_run(
         channels: &BTreeMap<String, String>,
         tracking: &Tracking,
@@ -164,17 +174,19 @@ impl Links {
     ) -> Self {
         let link = |(name, uri): (&String, &String)| Link::new(Node::data(uri), name);
         let mut inputs: Vec<Link> = channels.iter().map(link).collect();
+
         for dataset in &tracking.datasets {
             let digest = Some(dataset.digest.clone()).filter(|digest| !digest.is_empty());
             let address = dataset.address();
             match inputs.iter_mut().find(|it| it.label == dataset.name) {
                 Some(channel) if dataset.digest_of().is_some() => channel.digest = digest,
-                // Data that a program has made in memory have no address.
+                // Data created in memory has no URI.
                 _ if !address.starts_with('/') && !address.contains("://") => {}
                 _ if address.starts_with('{') => {}
                 _ => inputs.push(Link { digest, ..Link::new(Node::data(&address), &dataset.name) }),
             }
         }
+
         Self { inputs, outputs: Vec::new(), read_ms }
     }
 }

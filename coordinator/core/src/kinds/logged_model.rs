@@ -14,33 +14,33 @@ use super::run::metric_column;
 use super::view::View;
 use crate::decision::Refusal;
 
-/// A logged model. Its name is MLflow's id.
+/// The record kind for logged models. A record's name is its MLflow model id.
 #[derive(Debug)]
 pub struct LoggedModel;
 
-/// What its program has said.
+/// The properties that a program logged for a model.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LoggedModelSpec {
-    /// What people call it. Several models can have the same title.
+    /// The display name. Several models can have the same title.
     pub title: String,
-    /// The id of its experiment.
+    /// The id of the model's experiment.
     pub experiment: String,
-    /// The id of the run that has made it.
+    /// The id of the run that produced the model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
-    /// Any word of the user, such as `agent`.
+    /// A user-defined type, such as `agent`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_type: Option<String>,
-    /// Whether its files are complete.
+    /// Whether the model's files are complete.
     pub upload: Upload,
-    /// They never change.
+    /// The model's parameters. A value never changes once set.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
     /// The last value of each metric, for each run and dataset. The runs have all values.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub metrics: Vec<ModelMetric>,
-    /// Whether a user has deleted it with MLflow. Its files stay until its record is deleted.
+    /// Whether the model was deleted through MLflow. Its files stay until the record is deleted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_discarded: bool,
 }
@@ -49,12 +49,12 @@ pub struct LoggedModelSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Upload {
-    /// Not yet.
+    /// The files are not complete yet.
     #[default]
     Pending,
-    /// Yes.
+    /// The files are complete.
     Ready,
-    /// They never will be.
+    /// The files will never be complete.
     Failed,
 }
 
@@ -64,7 +64,7 @@ pub enum Upload {
 pub struct ModelMetric {
     /// The name of the metric.
     pub name: String,
-    /// Its step, time and value.
+    /// The step, time and value.
     pub measured: Measured,
     /// The id of the run.
     pub run: String,
@@ -76,7 +76,7 @@ pub struct ModelMetric {
     pub digest: Option<String>,
 }
 
-/// What the cluster knows.
+/// The status of a logged model.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoggedModelStatus {
@@ -84,12 +84,12 @@ pub struct LoggedModelStatus {
     pub updated_ms: u64,
 }
 
-/// The address of its files.
+/// Returns the URI of the model's files.
 pub fn artifact_uri(model: &RecordOf<LoggedModel>) -> String {
     format!("mlflow-artifacts:/{}/models/{}/artifacts", model.spec.experiment, model.id)
 }
 
-/// Of the values that have the same `key`, the last one.
+/// Groups metric values by `key`, and returns the latest one in each group.
 pub fn latest<'a, K: Ord>(
     metrics: impl IntoIterator<Item = &'a ModelMetric>,
     key: impl Fn(&'a ModelMetric) -> K,
@@ -120,6 +120,7 @@ impl Kind for LoggedModel {
         if former.is_none_or(|former| former.spec.experiment != spec.experiment) {
             experiment::check_active(view.records(), &spec.experiment)?;
         }
+
         let mut known = former.iter().flat_map(|former| &former.spec.parameters);
         if let Some((name, _)) = known.find(|(name, it)| spec.parameters.get(*name) != Some(it)) {
             return Err(Refusal::Invalid(format!(
@@ -127,6 +128,7 @@ impl Kind for LoggedModel {
                 model.id
             )));
         }
+
         let last = latest(&spec.metrics, |it| (&it.name, &it.run, &it.dataset, &it.digest));
         spec.metrics = last.into_values().cloned().collect();
         if former.is_none_or(|former| former.spec != *spec) {
@@ -147,6 +149,7 @@ impl Kind for LoggedModel {
             Upload::Ready => (Phase::Succeeded, "ready"),
             Upload::Failed => (Phase::Failed, "its program could not save it"),
         };
+
         let own = [
             ("title", Some(json!(spec.title))),
             ("experiment", Some(json!(spec.experiment))),
@@ -154,18 +157,21 @@ impl Kind for LoggedModel {
             ("discarded", spec.is_discarded.then_some(json!(true))),
         ];
         let own = own.into_iter().filter_map(|(name, value)| Some((name, value?)));
+
         let parameters = spec.parameters.iter();
         let parameters =
             parameters.map(|(name, it)| (format!("hyperparameters.{name}"), json!(it)));
         let metrics = latest(&spec.metrics, |it| &it.name).into_iter();
         let metrics = metrics.map(|(name, it)| metric_column(name, it.measured.value.0));
-        // Even a pending one needs nothing from the leader, and its program may be gone.
+
+        // Even a pending model counts as ended: it needs nothing from the leader, and its program
+        // may be gone.
         let ended_ms = (model.desired != Desired::Deleted).then_some(model.status.updated_ms);
         Row::new(phase, reason, model.created_ms, ended_ms).with(own).with(parameters).with(metrics)
     }
 
     fn reconcile(model: &mut RecordOf<Self>, _view: &View<'_>) -> Plan {
-        // The same as `store::keys::logged_model`.
+        // Must match `store::keys::logged_model`.
         Plan { folder: Some(format!("logged-models/{}/artifacts", model.id)), ..Plan::default() }
     }
 }

@@ -1,19 +1,20 @@
-//! The kinds of records.
+//! All record kinds. A record is a user-visible object, such as a job, model or endpoint; its kind
+//! defines how it is validated and reconciled.
 //!
-//! # A new kind
+//! # Adding a kind
 //!
-//! It needs at most four files, and one line for each in a table `kinds!`:
+//! A kind needs at most four files, each registered with one line in a `kinds!` table:
 //!
-//! | file | what it has | its table |
+//! | file | contents | its table |
 //! |---|---|---|
-//! | here | a [`Kind`]: specification, status, and how one follows the other | below |
+//! | here | a [`Kind`]: specification, status and reconciler | below |
 //! | `frontends/cli/src/commands/` | the command that creates one | `mod.rs` there |
-//! | `frontends/console/src/` | the pictures on its page | `lib.rs` there |
-//! | `frontends/sagemaker/src/` | a `Resource`, and what its operations answer | `lib.rs` there |
+//! | `frontends/console/src/` | the charts on its page | `lib.rs` there |
+//! | `frontends/sagemaker/src/` | a `Resource`, and its operations' responses | `lib.rs` there |
 //!
-//! Only the first is required. With it, `cluster get`, `tag`, `stop` and `delete` work, and the console has a list and a
-//! page. The leader needs no change: what it must do differently for a kind is in [`Hooks`]. Test the decisions with golden
-//! scripts in `tests/decisions/scripts`.
+//! Only the first file is required. With it, `cluster get`, `tag`, `stop` and `delete` work, and
+//! the console has a list and a page. The leader needs no change: a kind's special cases go in
+//! [`KindHooks`]. Test the decisions with golden scripts in `tests/decisions/scripts`.
 
 pub mod child;
 pub mod demand;
@@ -78,17 +79,17 @@ kinds! {
     mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;
 }
 
-/// The kind with this name.
+/// Returns the kind with this name.
 pub fn named(name: &str) -> Option<&'static dyn AnyKind> {
     KINDS.iter().copied().find(|kind| kind.name() == name)
 }
 
-/// The special cases of a kind.
+/// Returns a kind's hooks, or no-op hooks for an unknown kind.
 pub(crate) fn hooks(kind: &str) -> &'static Hooks {
     named(kind).map_or(&Hooks::NONE, |kind| kind.hooks())
 }
 
-/// Those of the parent of a workload.
+/// Returns the hooks of a workload's parent.
 pub(crate) fn parent_hooks(parent: Option<&Reference>) -> &'static Hooks {
     parent.map_or(&Hooks::NONE, |parent| hooks(&parent.kind))
 }

@@ -1,6 +1,7 @@
-//! Model cards of SageMaker's API: documents about models. Each new content is a version.
+//! SageMaker model cards: documents that describe models. Each change of content creates a version.
 //!
-//! Invariant: an earlier version never changes. A change for which the record has no room is refused.
+//! Invariant: an earlier version never changes. A change that would make the record too large is
+//! refused.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -9,25 +10,27 @@ use super::kind::{Kind, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
 
-/// Of the earlier versions as JSON. With the specification and the tags, the record fits in a transaction.
+/// Maximum JSON size of the earlier versions, so that the whole record, with specification and
+/// tags, fits in a transaction.
 const EARLIER_BYTES_MAX: usize = 1 << 20;
 
-/// A model card.
+/// The record kind for model cards.
 #[derive(Debug)]
 pub struct ModelCard;
 
-/// Its latest version, and its exports.
+/// A model card's latest content and its exports.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ModelCardSpec {
-    /// Its name in SageMaker's API, which can have capitals.
+    /// The card's SageMaker name, which may contain capitals.
     pub title: String,
-    /// The document. Under this name, a move of the store leaves it as it is.
+    /// The document. It is serialized as `description` because moving the store does not rewrite
+    /// that field.
     #[serde(rename = "description")]
     pub content: String,
-    /// Such as `Draft`.
+    /// The approval status, such as `Draft`.
     pub approval: String,
-    /// The files that were made of it.
+    /// The files exported from the card.
     pub exports: Vec<Export>,
 }
 
@@ -35,46 +38,46 @@ pub struct ModelCardSpec {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Export {
-    /// Unique in the card.
+    /// The export's name, unique within the card.
     pub name: String,
-    /// The number of the version.
+    /// The exported version number.
     pub version: usize,
-    /// The address below which the file is.
+    /// The URI of the folder that contains the file.
     pub folder: String,
-    /// When it was written.
+    /// When the file was written.
     pub created_ms: u64,
 }
 
-/// Its versions.
+/// A model card's version history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ModelCardStatus {
-    /// The latest one.
+    /// The latest version.
     pub latest: Version,
-    /// The others, from the first one on.
+    /// The earlier versions, oldest first.
     pub earlier: Vec<Version>,
 }
 
-/// A version.
+/// One version of a model card.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Version {
-    /// Empty in the latest one, whose content is in the specification.
+    /// The document. Empty for the latest version, whose content is in the specification.
     #[serde(rename = "description")]
     content: String,
-    /// Its last one.
+    /// The version's most recent approval status.
     pub approval: String,
-    /// When it was created.
+    /// When the version was created.
     pub created_ms: u64,
-    /// By whom.
+    /// Who created the version.
     pub created_by: String,
-    /// When it was created, or its approval last changed.
+    /// When the version was created or its approval last changed.
     pub changed_ms: u64,
-    /// By whom.
+    /// Who made that change.
     pub changed_by: String,
 }
 
-/// All versions from the first one on, each with its content.
+/// Returns all versions with their content, oldest first.
 pub fn versions(card: &RecordOf<ModelCard>) -> impl Iterator<Item = (&Version, &str)> {
     let earlier = card.status.earlier.iter().map(|it| (it, it.content.as_str()));
     earlier.chain([(&card.status.latest, card.spec.content.as_str())])
@@ -96,6 +99,7 @@ impl Kind for ModelCard {
         if spec.title.is_empty() {
             spec.title = card.name.to_string();
         }
+
         let is_new = former.is_none_or(|former| former.spec.content != spec.content);
         if let Some(former) = former.filter(|_| is_new) {
             earlier.push(Version { content: former.spec.content.clone(), ..latest.clone() });
@@ -109,6 +113,7 @@ impl Kind for ModelCard {
                 )));
             }
         }
+
         if is_new {
             (latest.created_ms, latest.created_by) = (view.now.0, view.user.clone());
         }

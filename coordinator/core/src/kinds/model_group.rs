@@ -1,4 +1,5 @@
-//! Groups of the registry. A group has the name of its versions, and holds their policy and their aliases.
+//! Model registry groups. A group shares its name with its model versions, and holds their approval
+//! policy and aliases.
 //!
 //! Groups stay in Raft. A name needs no group until a version is registered, reviewed or given an alias.
 
@@ -16,48 +17,50 @@ use crate::decision::Refusal;
 use crate::records::Records;
 use crate::text::quoted;
 
-/// Aliases of one group.
+/// Maximum number of aliases per group.
 pub(crate) const ALIASES_MAX: usize = 200;
 /// Longest title and alias, as in MLflow.
 const TEXT_CHARS_MAX: usize = 256;
-/// Largest specification as JSON.
+/// Maximum JSON size of a specification.
 const SPEC_BYTES_MAX: usize = 64 << 10;
 
-/// The kind.
+/// The record kind for model groups.
 #[derive(Debug)]
 pub struct ModelGroup;
 
-/// What users say about a group.
+/// The user-provided settings of a model group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ModelGroupSpec {
-    /// Its name in the APIs of SageMaker and MLflow; empty: its name. It can be any text that no other group has, and it
-    /// can change.
+    /// The group's name in the SageMaker and MLflow APIs: any unique string, which can change
+    /// later. Empty means the record name.
     pub title: String,
-    /// Any text.
+    /// A free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// Only approved versions can be deployed or used for a transform.
     pub requires_approval: bool,
-    /// What one front must remember and no other one reads.
+    /// Frontend-specific data that other frontends ignore.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Value>,
 }
 
-/// What the leader keeps.
+/// The group state that the leader maintains.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ModelGroupStatus {
-    /// The versions that aliases mean. An [`Edit`](super::model::Edit) of a version changes them.
+    /// The version number for each alias. Changed through a version's
+    /// [`ModelEdit`](super::model::ModelEdit).
     pub aliases: BTreeMap<String, u32>,
-    /// When it last changed, or a user has registered or changed a version.
+    /// When the group last changed, or a user last registered or edited a version.
     pub updated_ms: u64,
 }
 
 impl ModelGroupStatus {
-    /// The aliases of a version.
+    /// Returns the aliases that point to a version.
     pub fn aliases_of(&self, version: u32) -> Vec<&str> {
-        self.aliases.iter().filter(|it| *it.1 == version).map(|it| it.0.as_str()).collect()
+        let matching = self.aliases.iter().filter(|(_, target)| **target == version);
+        matching.map(|(alias, _)| alias.as_str()).collect()
     }
 }
 
@@ -94,6 +97,7 @@ impl Kind for ModelGroup {
             ("updated", json!(status.updated_ms)),
             ("requires-approval", json!(spec.requires_approval)),
         ];
+
         let aliases = status.aliases.iter().map(|(it, of)| (format!("aliases.{it}"), json!(of)));
         let reason = if spec.requires_approval { "requires approval" } else { "created" };
         Row::new(Phase::Succeeded, reason, group.created_ms, None).with(own).with(aliases)
@@ -109,12 +113,14 @@ impl Kind for ModelGroup {
     }
 }
 
-/// Deleting a group would lift its policy from the versions that were registered under it.
+/// Refuses to delete a group that still has registered versions, because that would lift its policy
+/// from them.
 fn check_empty(records: &Records, group: &str) -> Result<(), Refusal> {
     let all = records.list(KIND_MODEL, &format!("{group}:"));
     let mut all = all.filter_map(|(_, it)| serde_json::from_slice::<AnyRecord>(&it.json).ok());
     let found = all.find(|it| it.spec["is_registered"] == true && it.desired != Desired::Deleted);
     records.sound()?;
+
     found.map_or(Ok(()), |found| {
         Err(Refusal::Conflict(format!(
             "model-group `{group}` still has versions: delete them first, as with `cluster delete {}`",
@@ -123,17 +129,17 @@ fn check_empty(records: &Records, group: &str) -> Result<(), Refusal> {
     })
 }
 
-/// The group of a name.
+/// Returns the group with this name, if it exists.
 ///
 /// # Errors
-/// If its record cannot be read. Nobody may take that for a group without a policy.
+/// Fails if the record is unreadable. Callers must not treat that as a group without a policy.
 pub fn read(records: &Records, name: &str) -> Result<Option<RecordOf<ModelGroup>>, Refusal> {
     let found = records.get_live(ModelGroup::NAME, name);
     let found = found.map(|found| serde_json::from_slice(&found.json)).transpose();
     found.map_err(|e| Refusal::Conflict(format!("model-group `{name}` cannot be read: {e}")))
 }
 
-/// A specification with its title. `known`: the title that the group has.
+/// Fills in the default title, then checks the size limits and that a new title is unique.
 pub(crate) fn checked(
     records: &Records,
     name: &Name,
@@ -144,6 +150,7 @@ pub(crate) fn checked(
         let short = records.only_project().map(|it| crate::full_name::short(name.as_str(), it));
         spec.title = known.or(short).unwrap_or(name.as_str()).to_owned();
     }
+
     let (chars, bytes) = (spec.title.chars().count(), json!(spec).to_string().len());
     if chars > TEXT_CHARS_MAX || bytes > SPEC_BYTES_MAX {
         return Err(Refusal::Invalid(format!(
@@ -151,8 +158,9 @@ pub(crate) fn checked(
              {SPEC_BYTES_MAX} and {TEXT_CHARS_MAX}"
         )));
     }
+
     if known != Some(&spec.title) {
-        // Searching the text is much faster than parsing each of 50,000 groups.
+        // A substring search is much faster than parsing each of 50,000 groups.
         let text = json!(spec.title).to_string();
         let may_have = |json: &[u8]| str::from_utf8(json).is_ok_and(|json| json.contains(&text));
         for (key, _) in records.live(ModelGroup::NAME, "").filter(|(_, it)| may_have(&it.json)) {
@@ -167,23 +175,20 @@ pub(crate) fn checked(
     Ok(spec)
 }
 
-/// Whether a version can have this alias. The rules are MLflow's.
-pub fn check_alias(alias: &str) -> Result<(), String> {
+/// Validates an alias by MLflow's rules.
+pub fn check_alias(alias: &str) -> Result<(), AliasError> {
     let is_plain = alias.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     let number = alias.strip_prefix(['v', 'V']).unwrap_or_default();
     let is_version = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
     let is_reserved = is_version || alias.eq_ignore_ascii_case("latest");
+
     match is_plain && !is_reserved && (1..TEXT_CHARS_MAX).contains(&alias.len()) {
         true => Ok(()),
-        false => Err(format!(
-            "{} cannot be an alias: expected 1 to 255 letters, digits, `-` and `_`, but not `latest` or a version \
-             such as `v3`",
-            quoted(alias)
-        )),
+        false => Err(AliasError::Invalid { alias: quoted(alias) }),
     }
 }
 
-/// A name for a new group with this title.
+/// Derives a record name for a new group from its title.
 pub fn name_for(title: &str) -> Name {
     let lower = title.to_lowercase();
     lower.parse().unwrap_or_else(|_| {
@@ -193,3 +198,19 @@ pub fn name_for(title: &str) -> Name {
         name.unwrap_or_else(|_| "model".parse().expect("a name"))
     })
 }
+
+/// A text cannot be the alias of a model version.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum AliasError {
+    /// The alias is malformed or reserved.
+    #[error(
+        "{alias} cannot be an alias: expected 1 to 255 letters, digits, `-` and `_`, but not \
+         `latest` or a version such as `v3`"
+    )]
+    Invalid {
+        /// The alias, quoted.
+        alias: String,
+    },
+}
+
+api::error_into_message!(AliasError);

@@ -1,8 +1,12 @@
-//! Monitors: at regular times, an analysis compares what a model has got and answered with a baseline.
+//! Monitors, which periodically run an analysis that compares a model's requests and responses with
+//! a baseline.
 //!
-//! A monitor owns its analyses, an alarm of its name, and the trigger with which that alarm starts a pipeline. Invariant: one
-//! analysis runs at a time, and the cursor moves in the transaction that counts its result. So each file is checked once,
-//! whoever leads, and the files of a run that has failed are in the next window.
+//! A monitor owns its analyses, an alarm with the same name, and the trigger through which that
+//! alarm starts a pipeline.
+//!
+//! Invariant: one analysis runs at a time, and the cursor advances in the transaction that records
+//! its result. So each file is checked once even if the leader changes, and a failed run's files
+//! fall into the next window.
 
 mod reconcile;
 mod record;
@@ -27,12 +31,12 @@ use super::view::View;
 use crate::decision::Refusal;
 use crate::text::quoted;
 
-/// As in SageMaker.
+/// Maximum number of recent runs that an alert can consider, as in SageMaker.
 const PERIODS_MAX: usize = 100;
-/// Each hour of a window can have thousands of files.
+/// The lookback is limited because each hour of a window can have thousands of files.
 const LOOKS_BACK_MS_MAX: u64 = 90 * 86_400_000;
 
-/// The kind.
+/// The record kind for monitors.
 #[derive(Debug)]
 pub struct Monitor;
 
@@ -57,20 +61,24 @@ impl Kind for Monitor {
         let (spec, status, now) = (&mut record.spec, &mut record.status, view.now.0);
         let old = former.map(|it| &it.spec);
         check(spec).map_err(invalid)?;
+
         if let Input::Endpoint(endpoint) = &mut spec.input
             && let Some(found) = view.get::<Envelope>(KIND_ENDPOINT, endpoint.as_str())
         {
             *endpoint = found.name;
         }
+
         let is_moved = old.is_none_or(|it| (&it.input, &it.labels) != (&spec.input, &spec.labels));
         if is_moved {
             check_input(&spec.input, view).map_err(invalid)?;
             (status.source, status.cursor) = (None, MonitorStatus::first_cursor(now));
         }
+
         if old.is_none() && view.get::<AlarmRecord>(Alarm::NAME, name.as_str()).is_some() {
             return Err(invalid("an alarm has this name: choose another one".into()));
         }
-        // It must be possible to pause one whose pipeline is gone.
+        // Validate only on change, so that a monitor whose pipeline was deleted can still be
+        // paused.
         if let Some(run) = &spec.on_violation
             && old.is_none_or(|it| it.on_violation != spec.on_violation)
         {
@@ -80,6 +88,7 @@ impl Kind for Monitor {
                 return Err(invalid("a trigger has this name: choose another one".into()));
             }
         }
+
         let is_new = std::mem::take(&mut spec.renews_baseline)
             || old.is_none_or(|it| it.baseline != spec.baseline)
             || (is_moved && spec.baseline.is_some());
@@ -90,13 +99,15 @@ impl Kind for Monitor {
         if is_new {
             (status.baseline, status.failure) = (None, None);
         }
-        let times = spec.times().map_err(invalid)?;
+
+        let times = spec.times().map_err(|error| invalid(error.to_string()))?;
         if old.is_none_or(|it| it.timing() != spec.timing()) || status.next_ms.is_none() {
             status.next_ms = times.as_ref().and_then(|times| times.after(now));
             if times.is_some() && status.next_ms.is_none() {
                 return Err(invalid(format!("{} is never in the future", spec.timing())));
             }
         }
+
         status.asked += u64::from(std::mem::take(&mut spec.runs_now));
         let was_stopped = status.ended_ms.take().is_some();
         status.owes_trigger |=
@@ -105,6 +116,7 @@ impl Kind for Monitor {
         if status.problem.take().is_some() {
             (status.owes_trigger, status.owes_alarm) = (true, true);
         }
+
         status.modified_ms = now;
         Ok(())
     }
@@ -121,7 +133,8 @@ impl Kind for Monitor {
             ("next", json!(status.next_ms.and_then(in_utc))),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
-        // One that has failed waits for its user to change it.
+
+        // A failed monitor has not ended: it waits for the user to change it.
         let ended_ms = status.ended_ms.filter(|_| status.phase == Phase::Stopped);
         Row::new(status.phase, &status.reason, record.created_ms, ended_ms).with(columns)
     }
@@ -144,7 +157,7 @@ impl Kind for Monitor {
     }
 }
 
-/// Refuses what cannot work, whatever the cluster has.
+/// Validates everything that does not depend on cluster state.
 fn check(spec: &MonitorSpec) -> Result<(), String> {
     let batches = match &spec.input {
         Input::Batches(uri) => Some(uri),
@@ -156,6 +169,7 @@ fn check(spec: &MonitorSpec) -> Result<(), String> {
             return Err(format!("found {}, expected s3://BUCKET/PREFIX", quoted(uri)));
         }
     }
+
     if batches.is_some() && spec.labels.is_some() && spec.request.is_none() {
         return Err(
             "labels for batch transforms need SageMaker's API, which gives their records ids"
@@ -168,6 +182,7 @@ fn check(spec: &MonitorSpec) -> Result<(), String> {
                 .into(),
         );
     }
+
     let Alert { violations, of_last } = spec.alert;
     if !(1..=PERIODS_MAX).contains(&of_last) || !(1..=of_last).contains(&violations) {
         return Err(format!(
@@ -175,6 +190,7 @@ fn check(spec: &MonitorSpec) -> Result<(), String> {
              no more violations than runs"
         ));
     }
+
     if spec.offsets.is_some_and(|it| it.start <= it.end) {
         return Err(
             "its windows end before they begin: the start must be further back than the end".into(),
@@ -200,14 +216,15 @@ fn check_input(input: &Input, view: &View<'_>) -> Result<(), String> {
     }
 }
 
-/// A job definition of SageMaker's API. It only describes; a monitor copies what it needs.
+/// The record kind for SageMaker monitoring job definitions. These records are passive: a monitor
+/// copies what it needs.
 #[derive(Debug)]
 pub struct MonitorDefinition;
 
 impl Kind for MonitorDefinition {
     const NAME: &'static str = "monitor-definition";
     const IS_ACTIVE: bool = false;
-    /// The request that has created it.
+    /// The request that created the definition.
     type Spec = EndpointConfigSpec;
     type Status = ();
 }

@@ -21,12 +21,12 @@ use crate::decision::Refusal;
 use crate::text::clip;
 use crate::transaction::RecordKey;
 
-/// The time without activity after which a notebook stops, unless it names another.
+/// The default time without activity after which a notebook stops.
 const IDLE: Span = Span::seconds(3600);
-/// A script is a variable of the command, and Linux allows 128 KiB for one.
+/// Each script is passed in an environment variable, which Linux limits to 128 KiB.
 const SCRIPT_BYTES_MAX: usize = 64 << 10;
 
-/// JupyterLab with a folder that is kept.
+/// The record kind for notebooks: JupyterLab with a persistent folder.
 #[derive(Debug)]
 pub struct Notebook;
 
@@ -34,59 +34,60 @@ pub struct Notebook;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NotebookSpec {
-    /// Another number starts it, unless it runs. A change of the other fields alone does not.
+    /// A counter: changing it starts the notebook if it is not running. Changing only other fields
+    /// does not.
     pub starts: u64,
-    /// What it needs.
+    /// The required resources.
     pub resources: TaskResources,
-    /// The machine that it would like.
+    /// The preferred instance type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
-    /// It stops after this time without activity; absent: one hour; 0: never.
+    /// The idle timeout. `None` means one hour, and 0 means never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<Span>,
-    /// The [`Lifecycle`] whose scripts run before JupyterLab.
+    /// The [`LifecycleConfig`] whose scripts run before JupyterLab.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle: Option<Name>,
-    /// A script that runs after these, at every start.
+    /// A script that runs at every start, after the lifecycle scripts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_script: Option<String>,
-    /// The files with which it begins. Once it has saved its own, these no longer count.
+    /// The initial files, which are ignored once the notebook has saved its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<SourceId>,
-    /// Variables for its scripts, kernels and terminals.
+    /// Environment variables for scripts, kernels and terminals.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
-    /// The same with encrypted values.
+    /// Environment variables with encrypted values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
-    /// Something to say in front of its log.
+    /// A message to print at the top of the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The request `CreateNotebookInstance` that has created it, with later changes.
+    /// The original `CreateNotebookInstance` request, with later updates applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
-/// What has become of a notebook.
+/// The status of a notebook.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NotebookStatus {
-    /// Its state. It is running while JupyterLab answers, and never succeeds.
+    /// The notebook's phase: running while JupyterLab responds, and never succeeded.
     pub phase: Phase,
-    /// Why.
+    /// Why the notebook is in this phase.
     pub reason: String,
     /// The last [`NotebookSpec::starts`] that was dealt with.
     pub starts: Option<u64>,
-    /// The id of its command.
+    /// The id of the notebook's command.
     pub command: Option<Name>,
-    /// Where that runs.
+    /// The worker that runs the command.
     pub worker: Option<Name>,
-    /// When its state or its specification last changed.
+    /// When the phase or specification last changed.
     pub changed_ms: u64,
 }
 
 impl NotebookSpec {
-    /// The time without activity after which it stops.
+    /// Returns the idle timeout, or `None` if it is disabled.
     pub fn idle(&self) -> Option<Span> {
         Some(self.idle.unwrap_or(IDLE)).filter(|time| !time.0.is_zero())
     }
@@ -108,6 +109,7 @@ impl NotebookSpec {
         ];
         let scripts = scripts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
         let idle = self.idle().map(|time| format!("--idle-seconds={}", time.0.as_secs_f64()));
+
         Ok(CommandSpec {
             app: true,
             checkpoints: self.files.clone(),
@@ -161,6 +163,7 @@ impl Kind for Notebook {
         if former.is_none_or(|former| former.spec.lifecycle != spec.lifecycle) {
             spec.scripts(view).map_err(invalid)?;
         }
+
         if let Some(former) = former
             && matches!(former.status.phase, Phase::Queued | Phase::Starting | Phase::Running)
             && former.spec != (NotebookSpec { starts: former.spec.starts, ..spec.clone() })
@@ -170,6 +173,7 @@ impl Kind for Notebook {
                 former.status.phase
             )));
         }
+
         record.status.changed_ms = view.now.0;
         Ok(())
     }
@@ -185,6 +189,7 @@ impl Kind for Notebook {
             ("lifecycle", json!(spec.lifecycle)),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
+
         let ended_ms = status.phase.is_terminal().then_some(status.changed_ms);
         Row::new(status.phase, &status.reason, record.created_ms, ended_ms).with(columns)
     }
@@ -201,6 +206,7 @@ impl Kind for Notebook {
         let is_asked = is_wanted && status.starts != Some(spec.starts);
         let is_over = of.is_none_or(|of| of.phase.is_terminal());
         let must_wait = is_asked && of.is_some_and(|of| of.phase == Phase::Stopping);
+
         let (phase, reason) = match of {
             _ if must_wait => (Phase::Queued, "waiting until it has stopped".to_owned()),
             _ if is_asked && is_over => {
@@ -218,10 +224,12 @@ impl Kind for Notebook {
                     Err(why) => (Phase::Failed, why),
                 }
             }
-            // After a start that was refused, its command still has the end before.
+            // After a refused start, the command still shows its previous exit, which must not
+            // replace the refusal.
             Some(of) if !(is_over && status.phase.is_terminal()) => state(spec, of, is_wanted),
             _ => (status.phase, status.reason.clone()),
         };
+
         if !must_wait {
             status.starts = Some(spec.starts);
         }
@@ -229,6 +237,7 @@ impl Kind for Notebook {
             status.changed_ms = view.now.0;
         }
         (status.phase, status.reason) = (phase, clip(&reason));
+
         let place = of.filter(|of| of.phase.is_active()).and_then(|of| of.gang.first());
         status.worker = place.map(|place| place.worker.clone());
         status.command = command.map(|command| command.id);
@@ -236,9 +245,9 @@ impl Kind for Notebook {
     }
 }
 
-/// The state of a notebook whose command has this status.
+/// Derives a notebook's phase and reason from its command's status.
 fn state(spec: &NotebookSpec, of: &JobStatus, is_wanted: bool) -> (Phase, String) {
-    // Such as a start script that has failed, or files that could not be saved.
+    // For example, a start script failed or files could not be saved.
     let error = of.first_cause.as_ref().and_then(|failure| match &failure.cause {
         ExitCause::Code { message, .. }
             if failure.generation == of.generation && of.reason.contains(message.as_str()) =>
@@ -247,6 +256,7 @@ fn state(spec: &NotebookSpec, of: &JobStatus, is_wanted: bool) -> (Phase, String
         }
         _ => None,
     });
+
     match (of.phase, error) {
         (Phase::Stopped | Phase::Failed, Some(error)) => (Phase::Failed, error),
         (Phase::Stopped | Phase::Failed, None) => (of.phase, of.reason.clone()),
@@ -267,14 +277,14 @@ fn state(spec: &NotebookSpec, of: &JobStatus, is_wanted: bool) -> (Phase, String
 #[derive(Debug)]
 pub struct Lifecycle;
 
-/// Its scripts.
+/// The scripts of a lifecycle configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LifecycleSpec {
-    /// Its name in SageMaker's API, which can have capitals.
+    /// The configuration's SageMaker name, which may contain capitals.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// Runs at the starts of a new notebook, until it has succeeded.
+    /// Runs at each start of a new notebook until it succeeds once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_create: Option<String>,
     /// Runs at every start.
@@ -282,11 +292,11 @@ pub struct LifecycleSpec {
     pub on_start: Option<String>,
 }
 
-/// What is known about a lifecycle configuration.
+/// The status of a lifecycle configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LifecycleStatus {
-    /// When it was last changed.
+    /// When the configuration was last changed.
     pub changed_ms: u64,
 }
 

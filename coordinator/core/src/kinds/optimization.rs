@@ -1,5 +1,5 @@
-//! Optimisations: one command converts a model to ONNX, verifies it and measures it. If that succeeds, what it has saved
-//! becomes a version in the registry.
+//! Model optimisations. One command converts a model to ONNX, then verifies and benchmarks it. On
+//! success, the saved model becomes a new version in the registry.
 
 mod spec;
 
@@ -13,7 +13,7 @@ use api::spec::command::{CommandSpec, KIND_COMMAND};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-pub use self::spec::{Compilation, Demands, OptimizationSpec};
+pub use self::spec::{Compilation, Demands, OptimizationSpec, OptimizationSpecError};
 use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
@@ -23,42 +23,42 @@ use super::{model_group, publish};
 use crate::decision::Refusal;
 use crate::text::clip;
 
-/// Kind of the records of optimisations; the id is the name.
+/// The kind name of optimisation records. A record's id is its name.
 pub const KIND_OPTIMIZATION: &str = "optimization";
-/// The key of a version's metadata with the version from which it was made.
+/// The metadata key that names the version that an optimised model was made from.
 pub const ORIGINAL: &str = "optimized_from";
 const IMPORT_TASK: &str = "import";
 
-/// A model that is made faster.
+/// The record kind for model optimisations.
 #[derive(Debug)]
 pub struct Optimization;
 
-/// What has become of an optimisation.
+/// The status of an optimisation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OptimizationStatus {
-    /// Its state.
+    /// The optimisation's phase.
     pub phase: Phase,
-    /// Why.
+    /// Why the optimisation is in this phase.
     pub reason: String,
-    /// Whether its command was submitted.
+    /// Whether the command was submitted.
     pub is_submitted: bool,
     /// The id of that command.
     pub command: Option<Name>,
-    /// What that has measured, also if the result is not good enough.
+    /// The command's measurements, kept even if the result is not good enough.
     pub metrics: BTreeMap<String, f64>,
     /// Whether the result was sent to the registry.
     pub is_registered: bool,
-    /// The version that it has become.
+    /// The model version that the result was registered as.
     pub version: Option<String>,
-    /// When it first ran.
+    /// When the command first ran.
     pub started_ms: Option<u64>,
-    /// When it ended.
+    /// When the optimisation ended.
     pub ended_ms: Option<u64>,
 }
 
 impl OptimizationStatus {
-    /// What was measured of both models, with the value of the original and that of the result.
+    /// Returns `(label, original value, optimised value)` for each metric measured on both models.
     pub fn compared(&self) -> impl Iterator<Item = (&'static str, f64, f64)> {
         let all = [
             ("Milliseconds for a request", "latency_ms"),
@@ -72,17 +72,17 @@ impl OptimizationStatus {
         })
     }
 
-    /// How many answers are the same.
+    /// Describes how many responses of the two models match.
     pub fn agreement(&self) -> Option<String> {
         let (rows, share) = (self.metrics.get("rows")?, self.metrics.get("agreement")?);
         Some(format!("{:.0} of {rows} answers are the same", rows * share))
     }
 }
 
-/// The end of an optimisation, with its reason.
+/// An optimisation's terminal phase and the reason for it.
 type End = (Phase, String);
 
-/// The name of an optimisation that needs a version of a model.
+/// Returns the name of an unfinished optimisation that needs this model version.
 fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
     let (all, model) = (view.live::<RecordOf<Optimization>>(KIND_OPTIMIZATION), model.to_string());
     let mut running = all.into_iter().filter(|one| one.status.ended_ms.is_none());
@@ -111,17 +111,20 @@ impl Kind for Optimization {
             let text = format!("optimization `{name}` already exists: choose another name");
             return (former.spec == *spec).then_some(()).ok_or(Refusal::Exists(text));
         }
+
         let invalid = |problem| Refusal::Invalid(format!("optimization `{name}`: {problem}"));
-        spec.check().map_err(invalid)?;
+        spec.check().map_err(|error| invalid(error.to_string()))?;
         spec.demands = spec.demands.filled(spec.int8);
         if !(spec.data.starts_with("file:///") || is_object(&spec.data) || spec.data.is_empty()) {
             let uri = clip(&spec.data);
             return Err(invalid(format!("found `{uri}`, expected `file:///…` or `s3://…`")));
         }
+
         if spec.compilation.is_some() {
             let is_alone = spec.model.is_empty() && spec.group.is_none();
             return is_alone.then_some(()).ok_or(invalid("a compilation has no model".into()));
         }
+
         let found = model::find(view.records(), &spec.model)?;
         let obstacle = match (model::state(&found), found.spec.about.metadata.get(ORIGINAL)) {
             (_, Some(original)) => Some(format!("it is optimised already: name `{original}`")),
@@ -133,6 +136,7 @@ impl Kind for Optimization {
             let text = format!("model `{}` cannot be optimised: {obstacle}", found.id);
             return Err(Refusal::Invalid(text));
         }
+
         let group = spec.group.get_or_insert_with(|| found.name.clone());
         *group = crate::names::claim_own(view.records(), KIND_MODEL, group);
         check_approval(&found, group, view)?;
@@ -156,11 +160,13 @@ impl Kind for Optimization {
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null() && value != "");
         let metrics =
             status.metrics.iter().map(|(name, it)| (format!("metrics.{name}"), json!(it)));
+
         let row = Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
         row.with(columns).with(metrics)
     }
 
-    // Its command names the model and the data, and the version names that command.
+    // Only compilations need links. Otherwise the command links to the model and data, and the new
+    // version links to the command.
     fn links(record: &RecordOf<Self>) -> Links {
         let Some(Compilation { source, .. }) = &record.spec.compilation else {
             return Links::default();
@@ -178,6 +184,7 @@ impl Kind for Optimization {
         if record.status.ended_ms.is_some() {
             return plan;
         }
+
         let end = match view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop() {
             Some(command) => follow(record, command, view, &mut plan),
             None => start(record, view, &mut plan),
@@ -190,7 +197,8 @@ impl Kind for Optimization {
     }
 }
 
-/// A copy of a model must get around neither a rejection nor a policy. In a group that requires approval, it needs its own.
+/// Ensures that an optimised copy cannot bypass a rejection or an approval policy. In a group that
+/// requires approval, the copy needs its own.
 fn check_approval(
     original: &RecordOf<Model>,
     group: &Name,
@@ -204,7 +212,7 @@ fn check_approval(
     }
 }
 
-/// The folder in the store with the model of a compilation.
+/// Returns the store folder for a compilation's imported model.
 fn import_key(record: &RecordOf<Optimization>) -> String {
     format!("imported/{}-compiled-{}", record.id, record.created_ms)
 }
@@ -213,7 +221,7 @@ fn failed(reason: impl AsRef<str>) -> Option<End> {
     Some((Phase::Failed, clip(reason.as_ref())))
 }
 
-/// Submits the command as soon as the files of the model are there.
+/// Submits the command once the model's files are available.
 fn start(record: &mut RecordOf<Optimization>, view: &View<'_>, plan: &mut Plan) -> Option<End> {
     if record.desired != Desired::Running {
         return Some((Phase::Stopped, "stopped by a user".into()));
@@ -222,6 +230,7 @@ fn start(record: &mut RecordOf<Optimization>, view: &View<'_>, plan: &mut Plan) 
     } else if record.status.is_submitted {
         return failed("its command was deleted");
     }
+
     let files = match files(record, view, plan) {
         Ok(Some(files)) => files,
         Ok(None) => {
@@ -233,12 +242,13 @@ fn start(record: &mut RecordOf<Optimization>, view: &View<'_>, plan: &mut Plan) 
     if let Some(obstacle) = spec::obstacle(&files) {
         return failed(format!("the model cannot be optimised: {obstacle}"));
     }
+
     (record.status.is_submitted, record.status.reason) = (true, "submitted".into());
     plan.actions.push(Action::Submit(record.spec.command(&record.name, &files).into()));
     None
 }
 
-/// `None`: they are being imported.
+/// Returns the model's files, or `None` while they are being imported.
 fn files(
     record: &RecordOf<Optimization>,
     view: &View<'_>,
@@ -253,6 +263,7 @@ fn files(
             Some(State::Ready(files)) => Ok(Some(files.clone())),
         };
     };
+
     let Some(result) = model::IMPORT.result(view, IMPORT_TASK) else {
         let input = Import {
             hub_tokens: Default::default(),
@@ -265,7 +276,8 @@ fn files(
     Ok(Some(result?.files))
 }
 
-/// Takes over the state of the command.
+/// Copies the command's state into the status. Returns the final state once the optimisation has
+/// ended.
 fn follow(
     record: &mut RecordOf<Optimization>,
     command: Workload<CommandSpec>,
@@ -275,6 +287,7 @@ fn follow(
     let (status, of) = (&mut record.status, &command.status);
     (status.command, status.started_ms) = (Some(command.id.clone()), of.started_ms);
     status.metrics.clone_from(&of.metrics);
+
     let last = of.first_cause.as_ref().filter(|it| it.generation == of.generation);
     match (publish::phase(&command.spec.outputs, of), last.map(|failure| &failure.cause)) {
         (Phase::Succeeded, _) if record.spec.compilation.is_some() => {
@@ -299,7 +312,7 @@ fn speed(status: &OptimizationStatus) -> String {
     format!("{:.1} times as fast", status.metrics.get("speedup").unwrap_or(&f64::NAN))
 }
 
-/// Makes a version of what the command has saved, and then finds out its number.
+/// Registers the command's saved model as a version, and looks up its number on the next reconcile.
 fn register(
     record: &mut RecordOf<Optimization>,
     command: Workload<CommandSpec>,
@@ -310,6 +323,7 @@ fn register(
     let (Some(group), Some(saved)) = (&spec.group, command.status.model) else {
         return failed("its command has saved no model");
     };
+
     let unregistered = |why: &str| failed(format!("its result cannot be registered: {why}"));
     if let Some(refusal) = &view.refusal {
         return unregistered(refusal);
@@ -328,11 +342,13 @@ fn register(
             format!("registered `{version}`, which is {}", speed(status)),
         ));
     }
-    // Somebody may have rejected it meanwhile.
+
+    // The original may have been rejected in the meantime.
     let original = view.get::<RecordOf<Model>>(KIND_MODEL, &spec.model);
     if let Some(Err(refusal)) = original.map(|it| check_approval(&it, group, view)) {
         return unregistered(&refusal.to_string());
     }
+
     let precision = if spec.int8 { " in int8" } else { "" };
     let metadata = [(ORIGINAL, spec.model.clone()), (KIND_OPTIMIZATION, record.id.clone())];
     let edit = Edit {
@@ -342,6 +358,7 @@ fn register(
     };
     let (job, files) = (Some(command.id), Some(spec::result(&command.spec, saved)));
     let version = edit.register(group.clone(), ModelSpec { job, files, ..ModelSpec::default() });
+
     plan.actions.push(Action::ApplyUnowned(version));
     (status.is_registered, status.reason) = (true, "registering the result".into());
     plan.wake = Some(view.now);

@@ -1,32 +1,34 @@
-//! The parameters on a command line, for lists and for `cluster rerun`. What a program finds in SageMaker's
-//! `hyperparameters.json` follows the simpler rule of [`api::spec::command::hyperparameters`].
+//! Extracts parameters from a command line, for lists and for `cluster rerun`. SageMaker's
+//! `hyperparameters.json` uses the simpler rule in [`api::spec::command::hyperparameters`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Stands for a secret.
+/// The placeholder shown instead of a secret.
 pub(super) const HIDDEN: &str = "(hidden)";
-/// Their short options, such as `-c` and `-m`, are not those of the program.
+/// Interpreters, whose short options (such as `-c` and `-m`) are not parameters of the user's
+/// program.
 const INTERPRETERS: [&str; 8] = ["bash", "dash", "node", "perl", "python", "sh", "torchrun", "zsh"];
-/// A `token` after one of these words belongs to a vocabulary.
+/// After one of these words, `token` means a vocabulary token, not a secret.
 const VOCABULARY: [&str; 11] =
     ["bos", "cls", "end", "eos", "mask", "pad", "per", "sep", "start", "stop", "unk"];
-/// A `key` after one of these words belongs to data.
+/// After one of these words, `key` means a data field, not a secret.
 const COLUMNS: [&str; 10] =
     ["group", "id", "image", "input", "label", "metric", "output", "sort", "target", "text"];
 
-/// `--lr 0.1`, `--lr=0.1`, `--fast`, `--layers 64 32`, `-b 4` or `lr=0.1`.
+/// A command-line parameter, such as `--lr 0.1`, `--lr=0.1`, `--fast`, `--layers 64 32`, `-b 4` or
+/// `lr=0.1`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameter {
-    /// Without dashes, and without the `+` of Hydra.
+    /// The name without leading dashes or Hydra's `+`.
     pub name: String,
     /// `true` for a flag. Several numbers are joined by spaces.
     pub value: String,
-    /// Which words it consists of.
+    /// The indices of the arguments that make up the parameter.
     pub words: Range<usize>,
 }
 
-/// All of them, in their order.
+/// Returns all parameters in command-line order.
 pub fn all(argv: &[String]) -> Vec<Parameter> {
     let (mut found, mut at, mut is_interpreted) = (Vec::new(), 0, false);
     while let Some(word) = argv.get(at) {
@@ -36,6 +38,7 @@ pub fn all(argv: &[String]) -> Vec<Parameter> {
             found.push(parameter);
             continue;
         }
+
         if !word.starts_with('-') {
             let program = word.rsplit('/').next().unwrap_or(word);
             let program = program.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
@@ -46,7 +49,8 @@ pub fn all(argv: &[String]) -> Vec<Parameter> {
     found
 }
 
-/// Of those with the same name, the last one counts. One with two dashes counts before all others.
+/// Returns the parameters by name. Among duplicates, the `--name` form takes priority, and then the
+/// last occurrence.
 pub fn by_name(argv: &[String]) -> BTreeMap<String, Parameter> {
     let mut all = all(argv);
     all.sort_by_key(|one| argv[one.words.start].starts_with("--"));
@@ -58,6 +62,7 @@ fn read(argv: &[String], at: usize) -> Option<Parameter> {
     let found = |name: &str, value: String, count: usize| {
         Some(Parameter { name: name.to_owned(), value, words: at..at + count })
     };
+
     let Some(name) = word.strip_prefix("--").or_else(|| short(word)) else {
         let (name, value) = word.trim_start_matches('+').split_once('=')?;
         let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
@@ -67,6 +72,7 @@ fn read(argv: &[String], at: usize) -> Option<Parameter> {
     if let Some((name, value)) = name.split_once('=') {
         return found(name, value.to_owned(), 1);
     }
+
     let rest = &argv[at + 1..];
     let numbers = rest.iter().take_while(|word| word.parse::<f64>().is_ok()).count();
     match rest.first().filter(|next| !is_option(next)) {
@@ -76,17 +82,17 @@ fn read(argv: &[String], at: usize) -> Option<Parameter> {
     }
 }
 
-/// The letter of `-b`.
+/// Returns the letter of a short option such as `-b`.
 fn short(word: &str) -> Option<&str> {
     word.strip_prefix('-').filter(|it| it.len() == 1 && it.as_bytes()[0].is_ascii_alphabetic())
 }
 
-/// Whether a word cannot be the value of the option before it.
+/// Returns whether a word is an option, and so cannot be the previous option's value.
 pub fn is_option(word: &str) -> bool {
     word.starts_with("--") || short(word).is_some()
 }
 
-/// Whether the name of a parameter says that this value is a secret.
+/// Returns whether the parameter's name suggests that its value is a secret.
 pub(super) fn is_secret(name: &str, value: &str) -> bool {
     let name = name.to_lowercase();
     let mut words = name.rsplit(['-', '_', '.']);
@@ -97,10 +103,11 @@ pub(super) fn is_secret(name: &str, value: &str) -> bool {
         "key" => !COLUMNS.contains(&before),
         _ => false,
     };
+
     is_named && !["true", "false"].iter().any(|flag| value.eq_ignore_ascii_case(flag))
 }
 
-/// The command line without the values of secrets.
+/// Returns the command line with secret values redacted.
 pub(super) fn without_secrets(argv: &[String]) -> Vec<String> {
     let mut shown = argv.to_vec();
     for Parameter { name, value, words } in all(argv) {

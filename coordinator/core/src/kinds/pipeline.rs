@@ -1,5 +1,5 @@
-//! Pipelines: steps that wait for each other and pass values and files on. One engine runs those of `pipeline.toml` and
-//! those of SageMaker's API.
+//! Pipelines: graphs of steps that depend on each other and pass on values and files. The same
+//! engine runs `pipeline.toml` files and SageMaker pipelines.
 
 mod admit;
 mod answer;
@@ -26,7 +26,7 @@ pub use self::cache::{
     CacheEntry, Candidate, Found, KEEP, Keep, LOOK_UP, Lookup, READ, cache_folder, digest,
     runs_folder,
 };
-pub use self::check::{STEPS_MAX, check, parameters};
+pub use self::check::{PipelineError, STEPS_MAX, check, parameters};
 pub use self::definition::{
     Branch, Cache, Condition, Definition, Operator, Parameter, Retry, Step, StepAction, Type,
 };
@@ -35,7 +35,7 @@ pub use self::expression::{
     json_get, references, text,
 };
 pub use self::graph::{Node, element, graph};
-pub use self::inputs::Parts;
+pub use self::inputs::{Parts, UncacheableError};
 pub use self::mentions::is_marker;
 pub use self::properties::{ANSWERED, FILES, OUTCOME};
 pub use self::record::{
@@ -92,7 +92,7 @@ impl Kind for Pipeline {
     }
 }
 
-/// The pipeline with which a run has started.
+/// A snapshot of a pipeline, taken when a run starts.
 #[derive(Debug)]
 pub struct PipelineCopy;
 
@@ -135,7 +135,8 @@ impl Kind for PipelineRun {
         if !crate::full_name::same(name, &spec.pipeline) {
             return Ok(name.to_string());
         }
-        // The position in the log only grows, so not even a deleted run had this id.
+
+        // The Raft log index only grows, so not even a deleted run can have had this id.
         let records = view.records();
         let mut ids =
             (records.applied() + 1..).map(|number| numbered_id(records, name, number).to_string());

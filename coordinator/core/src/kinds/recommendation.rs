@@ -1,6 +1,8 @@
-//! Recommendations: load tests of one model with several settings. One setting after another gets replicas of its own, and a
-//! task sends requests to them. A new leader repeats only the test that was running.
+//! Deployment recommendations, which load-test one model with several settings. Each setting in
+//! turn gets its own replicas, and a task sends them requests. A new leader repeats only the test
+//! that was running.
 
+mod error;
 mod results;
 
 use api::ids::{ModelId, Name};
@@ -10,6 +12,7 @@ use api::units::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::error::RecommendationSpecError;
 pub use self::results::{Measured, Test};
 use super::endpoint::VariantSpec;
 use super::hooks::Hooks;
@@ -21,12 +24,12 @@ use crate::kinds::task::TaskType;
 use crate::text::{clip, count};
 use crate::transaction::RecordKey;
 
-/// Measures the replicas of one setting.
+/// The task that load-tests the replicas of one setting.
 pub static SEND_LOAD: TaskType<LoadTest, Measured> =
     TaskType::new("run a load test", Weight::HeavyWithHttp);
-/// Most bytes of all sample requests. With Base64, they fit in a record.
+/// Maximum total size of the sample requests, so that they fit in a record as Base64.
 pub const SAMPLE_BYTES_MAX: usize = 700 << 10;
-/// Most requests per second. The leader's process sends them.
+/// Maximum requests per second. The leader's process sends them.
 pub const RATE_MAX: f64 = 20_000.0;
 const SETTINGS_MAX: usize = 100;
 const REPLICAS_MAX: u32 = 256;
@@ -35,29 +38,30 @@ const DURATION_MAX: Span = Span::seconds(600);
 const ROOM_WAIT_MS: u64 = 15_000;
 const START_WAIT_MS: u64 = 30 * 60_000;
 
-/// The kind.
+/// The record kind for deployment recommendations.
 #[derive(Debug)]
 pub struct Recommendation;
 
-/// What is tested, and what is wanted.
+/// The settings to test, and the targets that they must meet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecommendationSpec {
-    /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. The record has the version that this meant when it was created.
+    /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. The stored record pins the version that this
+    /// resolved to at creation.
     pub model: String,
-    /// What is tried, in this order.
+    /// The settings to test, in order.
     pub settings: Vec<Setting>,
     /// The requests that are sent in turn.
     pub samples: Samples,
-    /// Requests per second; absent: half of the most that each setting answers.
+    /// Requests per second. `None` uses half of each setting's maximum throughput.
     pub rate: Option<f64>,
-    /// The most that the 99th percentile of the latency may be.
+    /// The limit for p99 latency.
     pub p99: Option<Span>,
-    /// The same for the 95th.
+    /// The limit for p95 latency.
     pub p95: Option<Span>,
-    /// How long each setting gets the load.
+    /// How long each setting is tested.
     pub duration: Span,
-    /// The request `CreateInferenceRecommendationsJob` that has created it.
+    /// The `CreateInferenceRecommendationsJob` request that created the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
@@ -68,11 +72,11 @@ pub struct RecommendationSpec {
 pub struct Setting {
     /// Number of replicas.
     pub replicas: u32,
-    /// Threads of each.
+    /// Threads per replica.
     pub threads: u32,
-    /// Most requests that are computed together; absent: as usual.
+    /// The maximum batch size. `None` uses the default.
     pub batch_max: Option<u32>,
-    /// The machine that each replica would like.
+    /// The preferred instance type for each replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
 }
@@ -81,79 +85,80 @@ pub struct Setting {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Samples {
-    /// Their type.
+    /// The content type of the requests.
     pub content_type: String,
-    /// Their bodies, in Base64.
+    /// The request bodies, in Base64.
     pub bodies: Vec<String>,
 }
 
-/// The input of [`SEND_LOAD`].
+/// The input of [`LOAD_TEST_TASK`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LoadTest {
-    /// The replicas.
+    /// The replica workload to test.
     pub workload: Name,
-    /// What they get.
+    /// The requests to send.
     pub samples: Samples,
     /// See [`RecommendationSpec::rate`].
     pub rate: Option<f64>,
-    /// For how long.
+    /// How long to send them.
     pub duration: Span,
 }
 
-/// What has become of it.
+/// The status of a recommendation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecommendationStatus {
-    /// Its state. It has also succeeded if no setting is good enough.
+    /// The phase. A recommendation succeeds even if no setting meets the targets.
     pub phase: Phase,
-    /// Why.
+    /// Why the recommendation is in this phase.
     pub reason: String,
-    /// One for each setting that is done.
+    /// One result for each setting tested so far.
     pub tests: Vec<Test>,
-    /// The place among them of the cheapest one that is good enough.
+    /// The index in `tests` of the cheapest setting that meets the targets.
     pub best: Option<usize>,
-    /// When the replicas of the next one were submitted.
+    /// When the replicas for the current test were submitted.
     pub submitted_ms: Option<u64>,
-    /// When it ended.
+    /// When the recommendation ended.
     pub ended_ms: Option<u64>,
 }
 
 impl RecommendationSpec {
-    /// Refuses what cannot work, whatever the model is.
+    /// Validates everything that does not depend on the model.
     ///
     /// # Errors
-    /// Says what was found and expected.
-    pub fn check(&self) -> Result<(), String> {
-        let most = |of: fn(&Setting) -> u32| self.settings.iter().map(of).max().unwrap_or(1);
+    /// Returns a message with the invalid value and what was expected.
+    pub fn check(&self) -> Result<(), RecommendationSpecError> {
+        let max_replicas = self.settings.iter().map(|setting| setting.replicas).max().unwrap_or(1);
         let bytes = self.samples.bodies.iter().map(String::len).sum::<usize>() / 4 * 3;
         for (what, found, most) in [
             ("settings", self.settings.len(), SETTINGS_MAX),
-            ("replicas", most(|it| it.replicas) as usize, REPLICAS_MAX as usize),
+            ("replicas", max_replicas as usize, REPLICAS_MAX as usize),
             ("bytes of requests", bytes, SAMPLE_BYTES_MAX),
         ] {
             if !(1..=most).contains(&found) {
-                return Err(format!("found {found} {what}, expected 1 to {most}"));
+                return Err(RecommendationSpecError::CountOutOfRange {
+                    quantity: what,
+                    count: found,
+                    max: most,
+                });
             }
         }
+
         if self
             .settings
             .iter()
             .any(|it| it.replicas == 0 || it.threads == 0 || it.batch_max == Some(0))
         {
-            return Err(
-                "found 0 replicas, threads or requests in a batch, expected at least 1".into()
-            );
+            return Err(RecommendationSpecError::ZeroSetting);
         }
+
         if let Some(rate) = self.rate.filter(|rate| !(*rate > 0.0 && *rate <= RATE_MAX)) {
-            return Err(format!(
-                "found {rate} requests per second, expected more than 0 and at most {RATE_MAX}"
-            ));
+            return Err(RecommendationSpecError::RateOutOfRange { rate });
         }
+
         match (Span::millis(100).0..=DURATION_MAX.0).contains(&self.duration.0) {
             true => Ok(()),
-            false => {
-                Err(format!("found tests of {}, expected 100ms to {DURATION_MAX}", self.duration))
-            }
+            false => Err(RecommendationSpecError::DurationOutOfRange { duration: self.duration }),
         }
     }
 }
@@ -165,7 +170,7 @@ impl Kind for Recommendation {
         "Load tests find the cheapest way to deploy a model.",
         "cluster recommend MODEL --p99 50ms --rate 500",
     ];
-    /// A load test serves no user.
+    /// A load test serves no users, so the model needs no approval.
     const HOOKS: &'static Hooks = &Hooks { skips_approval: true, ..Hooks::NONE };
     type Spec = RecommendationSpec;
     type Status = RecommendationStatus;
@@ -179,6 +184,7 @@ impl Kind for Recommendation {
         if former.is_some() {
             return Err(Refusal::Exists(format!("{name} already exists: choose another name")));
         }
+
         record.spec.check().map_err(|problem| Refusal::Invalid(format!("{name}: {problem}")))?;
         record.spec.model = model::find(view.records(), &record.spec.model)?.id;
         Ok(())
@@ -196,10 +202,12 @@ impl Kind for Recommendation {
         if record.status.ended_ms.is_some() {
             return plan;
         }
+
         let ended = match record.desired {
             Desired::Running => advance(record, &children, view, &mut plan),
             _ => Some((Phase::Stopped, "stopped by a user".into())),
         };
+
         let status = &mut record.status;
         status.best = results::best(&status.tests);
         if let Some((phase, reason)) = ended {
@@ -216,7 +224,7 @@ fn stop(child: &ReplicasRecord) -> Option<Action> {
     runs.then(|| Action::Stop(RecordKey::new(KIND_REPLICAS, child.id.as_str())))
 }
 
-/// The name of the replicas for the setting at this place.
+/// Returns the name of the replica workload for the setting at `index`.
 pub fn workload(recommendation: &Name, place: usize) -> Name {
     let name = format!(
         "{}--{}",
@@ -226,7 +234,8 @@ pub fn workload(recommendation: &Name, place: usize) -> Name {
     name.parse().unwrap_or_else(|_| recommendation.clone())
 }
 
-/// One step. Returns how it has ended, if it has.
+/// Advances the load tests. Returns the terminal phase and reason once the recommendation has
+/// ended.
 fn advance(
     RecordOf::<Recommendation> { name, spec, status, .. }: &mut RecordOf<Recommendation>,
     children: &[ReplicasRecord],
@@ -237,6 +246,7 @@ fn advance(
     if let Some(refusal) = &view.refusal {
         return failed(refusal.clone());
     }
+
     let found = view.get::<RecordOf<Model>>(KIND_MODEL, &spec.model);
     let model: ModelId = match found.as_ref().map(|found| (model::id(found), model::state(found))) {
         None => return failed(format!("model `{}` was deleted", spec.model)),
@@ -249,22 +259,26 @@ fn advance(
         }
         Some((id, State::Ready(_))) => id,
     };
+
     while let Some(setting) = spec.settings.get(status.tests.len()) {
         let workload = workload(name, status.tests.len());
         let number = status.tests.len() + 1;
         status.phase = Phase::Running;
         status.reason = format!("test {number} of {}: {setting}", spec.settings.len());
+
         let Some(submitted) = status.submitted_ms else {
             let is_smaller = |test: &&Test| test.lacks_room && test.setting.is_within(setting);
             if let Some(known) = status.tests.iter().find(is_smaller) {
                 status.tests.push(Test { setting: setting.clone(), ..known.clone() });
                 continue;
             }
-            // The replicas of the last test would take slots and processors from it.
+
+            // The previous test's replicas would compete for slots and CPUs.
             if children.iter().any(|child| !child.status.phase.is_terminal()) {
                 plan.actions.extend(children.iter().filter_map(stop));
                 return None;
             }
+
             let mut variant = VariantSpec::new("test", model);
             (variant.replicas, variant.instance) = (setting.replicas, setting.instance.clone());
             (variant.serving.threads, variant.serving.batch_max) =
@@ -273,6 +287,7 @@ fn advance(
             status.submitted_ms = Some(view.now.0);
             return None;
         };
+
         let Some(child) = children.iter().find(|child| child.name == workload) else {
             return failed(format!("its replicas `{workload}` were deleted"));
         };
@@ -311,6 +326,7 @@ fn advance(
                 (false, _) => format!("not ready in time: {}", of.reason),
             }));
         }
+
         // A model or a request that does not work at all would fail in every test.
         let fatal = test.failure.clone().filter(|_| status.tests.is_empty() && !test.lacks_room);
         status.tests.push(test);
@@ -319,5 +335,6 @@ fn advance(
             return failed(reason);
         }
     }
+
     Some(results::conclusion(&status.tests))
 }

@@ -1,4 +1,5 @@
-//! Runs of programs outside the cluster, and what all kinds of runs share. `Command::Log` creates and changes them.
+//! Experiment-tracking runs of programs outside the cluster, which `Command::Log` creates and
+//! updates. Also has helpers shared with jobs and commands, which count as runs too.
 
 mod compare;
 mod facts;
@@ -26,24 +27,26 @@ use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// The detail of a job that says whether the first run of its script stands for it, and whether the script has started more.
+/// The key of the job detail that says whether the script's first MLflow run represents the job,
+/// and whether the script started more runs.
 pub const ADOPTION: &str = "mlflow.adoption";
 
-/// A run outside the cluster.
+/// The record kind for runs outside the cluster.
 #[derive(Debug)]
 pub struct Outside;
 
-/// What its program has said. The fields are named as in the status of a workload.
+/// The state that an external run's program has reported. The field names match a workload's
+/// status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunStatus {
-    /// Its state.
+    /// The run's phase.
     pub phase: Phase,
-    /// When it began.
+    /// When the run started.
     pub started_ms: u64,
-    /// When it ended.
+    /// When the run ended.
     pub ended_ms: Option<u64>,
-    /// What was logged.
+    /// The logged parameters, metrics and other tracking data.
     pub tracking: Tracking,
 }
 
@@ -59,7 +62,7 @@ impl Kind for Outside {
         "details.",
     ];
     const IS_ACTIVE: bool = false;
-    // Nobody tells the cluster that a program has crashed.
+    // A crashed program never reports its end.
     const IS_ARCHIVED_WHEN_IDLE: bool = true;
     type Spec = ();
     type Status = RunStatus;
@@ -90,7 +93,7 @@ impl Kind for Outside {
     }
 }
 
-/// Adds the columns that all kinds of runs have. What was logged replaces what the row has.
+/// Adds the columns that all kinds of runs have. Logged values override existing columns.
 pub(super) fn tracked(mut row: Row, name: &str, tracking: &Tracking) -> Row {
     let Tracking { title, experiment, parameters, metrics, details, .. } = tracking;
     let duration = row.ended_ms.map(|ended| ended.saturating_sub(row.created_ms));
@@ -102,6 +105,7 @@ pub(super) fn tracked(mut row: Row, name: &str, tracking: &Tracking) -> Row {
     ];
     let parameter =
         |(name, text): (_, &String)| (format!("hyperparameters.{name}"), text.as_str().into());
+
     let columns = &mut row.columns;
     columns.extend(own.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
     columns.extend(parameters.iter().map(parameter));
@@ -110,7 +114,7 @@ pub(super) fn tracked(mut row: Row, name: &str, tracking: &Tracking) -> Row {
     row
 }
 
-/// JSON has no NaN and no infinity, so these are texts.
+/// Builds the column for a metric. NaN and infinity become strings, because JSON lacks them.
 pub(super) fn metric_column(name: &str, value: f64) -> (String, Value) {
     (
         format!("metrics.{name}"),
@@ -118,38 +122,41 @@ pub(super) fn metric_column(name: &str, value: f64) -> (String, Value) {
     )
 }
 
-/// Whether a text has the form of the ids of runs outside the cluster. No new workload gets such an id.
+/// Returns whether a string looks like an external run's id. No new workload gets such an id.
 pub fn is_id(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// The run of any kind with this name or id; `@ID` is only an id. Of several with a name, it is the newest.
+/// Finds a run of any kind by name or id; `@ID` matches only ids. If several share a name, returns
+/// the newest.
 ///
 /// # Errors
 /// `NotFound`, or `Unavailable` if it may be in the archive.
 pub fn find(records: &Records, text: &str) -> Result<RecordKey, Refusal> {
     let id = text.strip_prefix('@');
-    // Without the archive, if that is possible.
+    // Avoid reading the archive if possible.
     let live = id.and_then(|id| {
         let kind = RUN_KINDS.iter().find(|kind| records.get_live(kind, id).is_some())?;
         Some(RecordKey::new(*kind, id))
     });
+
     let submitted = |key: &RecordKey| {
-        let found = records.read::<Record<IgnoredAny, Value>>(&key.kind, &key.id).ok()??;
-        found.1.status["submitted_ms"].as_u64()
+        let (_, record) = records.read::<Record<IgnoredAny, Value>>(&key.kind, &key.id).ok()??;
+        record.status["submitted_ms"].as_u64()
     };
     let found = live.or_else(|| {
         let all = RUN_KINDS.iter().filter_map(|kind| names::locate(records, kind, text));
         all.reduce(|one, other| if submitted(&other) > submitted(&one) { other } else { one })
     });
+
     records.sound()?;
     found.ok_or_else(|| Refusal::NotFound(format!("no run {}", quoted(id.unwrap_or(text)))))
 }
 
-/// Whether a run takes changes.
+/// Checks that a run accepts changes.
 ///
 /// # Errors
-/// `Conflict` if it or its experiment is discarded.
+/// `Conflict` if the run or its experiment is discarded.
 pub fn check_active(records: &Records, id: &str, tracking: &Tracking) -> Result<(), Refusal> {
     if tracking.is_discarded {
         return Err(Refusal::Conflict(format!(
@@ -159,7 +166,7 @@ pub fn check_active(records: &Records, id: &str, tracking: &Tracking) -> Result<
     tracking.experiment.iter().try_for_each(|id| experiment::check_active(records, id))
 }
 
-/// Whether the experiment of a run is discarded, and the run with it.
+/// Returns whether the run's experiment is discarded, which discards the run too.
 ///
 /// # Errors
 /// `Unavailable` if the experiment is in the archive, which cannot be read.
@@ -173,6 +180,7 @@ pub fn is_in_discarded(records: &Records, json: &[u8]) -> Result<bool, Refusal> 
     struct Member {
         experiment: Option<String>,
     }
+
     let run = serde_json::from_slice::<Record<IgnoredAny, Status>>(json).ok();
     let Some(id) = run.and_then(|run| run.status.tracking.experiment) else { return Ok(false) };
     match experiment::read(records, &id) {

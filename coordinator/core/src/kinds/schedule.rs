@@ -1,6 +1,7 @@
-//! Schedules: a job, a command or a pipeline that is started again and again.
+//! Schedules, which start a job, command or pipeline at recurring times.
 //!
-//! Invariant: a time leaves the status in the transaction that submits its run, so it runs once, whoever leads.
+//! Invariant: a due time is removed from the status in the same transaction that submits its run,
+//! so it runs once even if the leader changes.
 
 mod cron;
 pub(crate) mod times;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub(super) use self::times::in_utc;
-pub use self::times::{Times, Timing};
+pub use self::times::{Times, Timing, TimingError};
 use super::child::Child;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::starter::{self, Facts, Overlap, Pass, RUNS_MAX, Runs};
@@ -20,109 +21,112 @@ use super::view::View;
 use crate::decision::{Millis, Refusal};
 use crate::text::count;
 
-/// The tag with which a run names its schedule.
+/// The tag on a run that names its schedule.
 pub const SCHEDULE_TAG: &str = "schedule";
-/// The tag with the time for which a run was due.
+/// The tag that holds a run's scheduled time.
 pub const TIME_TAG: &str = "scheduled-for";
-/// The same for the program of a command.
+/// The environment variable that gives a command its scheduled time.
 const TIME_VARIABLE: &str = "CLUSTER_SCHEDULED_TIME";
-/// If a time has not been seen for so long, the cluster did not run. A change of leader takes much less.
+/// A time that is overdue by more than this was missed in an outage. A leader change takes much
+/// less.
 const LATE_MS: u64 = 60_000;
-/// Of one outage, so many times are looked at and counted.
+/// Maximum number of missed times that are examined and counted after one outage.
 const COUNTED_MAX: usize = 1_000;
 
-/// What to run, and when.
+/// The specification of a schedule: what to run, and when.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSpec {
-    /// The template of its runs. Jobs and commands all have its name, so their models are versions of one model.
+    /// The template for each run. Jobs and commands all share its name, so their models are
+    /// versions of one model.
     pub run: Child,
-    /// Which parameters of a run get its `time`, or the same in `utc`.
+    /// The run parameters that receive the scheduled time, as `time` (local) or `utc`.
     #[serde(default, skip_serializing_if = "Pass::is_empty")]
     pub pass: Pass,
     /// A cron expression.
     pub cron: Option<String>,
-    /// Or the time between two runs.
+    /// The interval between runs, as an alternative to `cron`.
     pub every: Option<Span>,
-    /// Or its only time.
+    /// A single run time, as an alternative to `cron`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// It has no earlier times. A rate begins with this one.
+    /// The earliest run time. An interval schedule first runs at this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
-    /// It has no later times.
+    /// The latest run time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
-    /// Such as `Europe/Berlin`.
+    /// The time zone, such as `Europe/Berlin`.
     pub time_zone: String,
-    /// What happens to times at which the cluster did not run.
+    /// How to handle times missed while the cluster was down.
     #[serde(default)]
     pub missed: Missed,
-    /// What happens to a time at which the last run has not ended.
+    /// How to handle a due time while the previous run is still active.
     #[serde(default)]
     pub overlap: Overlap,
-    /// Its times do not count.
+    /// Whether scheduled times are skipped.
     #[serde(default)]
     pub paused: bool,
-    /// How many runs users have asked for besides its times.
+    /// How many extra runs users have triggered manually.
     #[serde(default)]
     pub triggers: u64,
-    /// The request of AWS's API that has made it. As on AWS, its runs are then no children: they outlive it.
+    /// The AWS request that created the schedule. If set, runs are not children and outlive the
+    /// schedule, as on AWS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
 impl ScheduleSpec {
-    /// What says when it is due.
+    /// Returns the settings that determine when the schedule is due.
     pub fn timing(&self) -> Timing<'_> {
         let [cron, at, start, end] =
             [&self.cron, &self.at, &self.start, &self.end].map(Option::as_deref);
         Timing { cron, every: self.every, at, start, end, zone: &self.time_zone }
     }
 
-    /// Its times. The error is a message for the user.
-    pub fn times(&self) -> Result<Times, String> {
+    /// Parses the timing settings. The error is a message for the user.
+    pub fn times(&self) -> Result<Times, TimingError> {
         Times::parse(self.timing())
     }
 }
 
-/// What happens to times at which the cluster did not run.
+/// How to handle times missed while the cluster was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Missed {
-    /// They are left out.
+    /// Skip the missed times.
     Skip,
-    /// One run makes up for all of them.
+    /// Start one run for all missed times.
     #[default]
     Latest,
-    /// Each gets its run.
+    /// Start a run for each missed time.
     All,
 }
 
-/// What has become of the times.
+/// The status of a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScheduleStatus {
-    /// Running, also while it is paused, until it is stopped or has no more times.
+    /// Running, even while paused, until the schedule is stopped or has no more times.
     pub phase: Phase,
-    /// What it does, in one sentence.
+    /// One sentence on what the schedule is doing.
     pub reason: String,
-    /// Its next time.
+    /// The next scheduled time.
     pub next_ms: Option<u64>,
     /// The times whose runs wait for their turn.
     pub waiting_ms: Vec<u64>,
-    /// What has become of the runs.
+    /// The active runs and run counters.
     #[serde(flatten)]
     pub runs: Runs,
-    /// Times without a run, because the cluster did not run.
+    /// The number of times that got no run because the cluster was down.
     pub missed: u64,
-    /// The last of `triggers` that it has seen.
+    /// The last value of the specification's `triggers` that was handled.
     pub triggers: u64,
     /// When the schedule ended.
     pub ended_ms: Option<u64>,
 }
 
-/// The kind.
+/// The record kind for schedules.
 #[derive(Debug)]
 pub struct Schedule;
 
@@ -142,9 +146,11 @@ impl Kind for Schedule {
         view: &View<'_>,
     ) -> Result<(), Refusal> {
         let spec = &record.spec;
-        let times = spec.times().map_err(Refusal::Invalid)?;
+        let times = spec.times().map_err(|error| Refusal::Invalid(error.to_string()))?;
         let refuse = |text: &str| Err(Refusal::Invalid(text.into()));
-        // It must be possible to pause one whose pipeline is gone.
+
+        // Validate only on change, so that a schedule whose pipeline was deleted can still be
+        // paused.
         if former.is_none_or(|it| (&it.spec.run, &it.spec.pass) != (&spec.run, &spec.pass)) {
             let has_fact = |fact: &str| match fact {
                 "time" | "utc" => Ok(()),
@@ -157,12 +163,15 @@ impl Kind for Schedule {
                 "the runs for missed times would replace each other: change one of the two rules",
             );
         }
+
         let (timing, now) = (spec.timing(), view.now.0);
         if former.is_some_and(|former| former.spec.timing() == timing) {
             record.status.next_ms = record.status.next_ms.or_else(|| times.after(now));
             return Ok(());
         }
-        // A client that means "now" has read its clock a moment ago.
+
+        // Accept a start time that has just passed: a client that means "now" read its clock a
+        // moment ago.
         let first = times.first().filter(|first| first + LATE_MS >= now);
         record.status.next_ms = first.or_else(|| times.after(now));
         if record.status.next_ms.is_none() {
@@ -192,13 +201,16 @@ impl Kind for Schedule {
         status.runs.follow(view);
         let times = match (record.desired, spec.times()) {
             (Desired::Running, Ok(times)) => times,
-            (Desired::Running, Err(reason)) => return end(status, Phase::Failed, reason, now),
+            (Desired::Running, Err(reason)) => {
+                return end(status, Phase::Failed, reason.to_string(), now);
+            }
             _ => {
                 status.runs.running.retain(|_| spec.request.is_none());
                 let (phase, reason) = status.runs.stopping();
                 return end(status, phase, reason, now);
             }
         };
+
         if spec.paused {
             status.next_ms = None;
         }
@@ -206,6 +218,7 @@ impl Kind for Schedule {
         if std::mem::replace(&mut status.triggers, spec.triggers) < spec.triggers {
             status.waiting_ms.extend((status.waiting_ms.len() < RUNS_MAX).then_some(now));
         }
+
         let mut plan = Plan { wake: status.next_ms.map(Millis), ..Plan::default() };
         if !status.waiting_ms.is_empty() && status.runs.make_room(spec.overlap, &mut plan) {
             let time = status.waiting_ms.remove(0);
@@ -229,6 +242,7 @@ impl Kind for Schedule {
                 }
             }
         }
+
         let is_idle = status.runs.running.is_empty()
             && plan.actions.is_empty()
             && status.waiting_ms.is_empty();
@@ -242,6 +256,7 @@ impl Kind for Schedule {
             }
             None => "it has no more times".into(),
         };
+
         (status.phase, status.ended_ms) = (Phase::Running, None);
         status.reason = match status.waiting_ms.len() {
             0 => next,
@@ -251,11 +266,12 @@ impl Kind for Schedule {
     }
 }
 
-/// Decides for each time that has come whether it gets a run.
+/// Queues a run for each due time, or counts that time as missed or overlapped.
 fn take_due(spec: &ScheduleSpec, status: &mut ScheduleStatus, times: &Times, now: u64) {
     let Some(first) = status.next_ms.filter(|next| *next <= now) else { return };
     let due: Vec<u64> = times.back(first, now).take(COUNTED_MAX).collect();
     let is_late = now - first > LATE_MS || (spec.missed == Missed::All && due.len() > 1);
+
     for (newer, time) in due.iter().copied().enumerate().rev() {
         let is_wanted = match spec.missed {
             Missed::Skip => !is_late,
@@ -269,16 +285,18 @@ fn take_due(spec: &ScheduleSpec, status: &mut ScheduleStatus, times: &Times, now
             Overlap::Wait | Overlap::Replace => waiting == 0,
             Overlap::Allow => waiting < RUNS_MAX,
         };
+
         match (is_wanted, has_room) {
             (false, _) => status.missed += 1,
             (true, false) => status.runs.overlapped += 1,
             (true, true) => status.waiting_ms.push(time),
         }
     }
+
     status.next_ms = times.after(due.first().copied().unwrap_or(now));
 }
 
-/// The run for a time.
+/// Builds the run for a scheduled time.
 fn run(
     spec: &ScheduleSpec,
     id: &str,
@@ -289,11 +307,11 @@ fn run(
     let (shown, utc) = (times.show(time), in_utc(time).unwrap_or_default());
     let facts = Facts::from([("time".into(), shown.clone().into()), ("utc".into(), utc.into())]);
     let tags = [(SCHEDULE_TAG.to_owned(), id.to_owned()), (TIME_TAG.to_owned(), shown.clone())];
-    let run = starter::run(&spec.run, &spec.pass, &facts, (TIME_VARIABLE, shown), view)?;
+    let run = starter::run(&spec.run, &spec.pass, &facts, TIME_VARIABLE, shown, view)?;
     Ok(run.tagged(tags.into()))
 }
 
-/// The schedule starts no more runs.
+/// Stops the schedule from starting further runs.
 fn end(status: &mut ScheduleStatus, phase: Phase, reason: String, now: u64) -> Plan {
     (status.phase, status.reason, status.next_ms) = (phase, reason, None);
     status.waiting_ms.clear();

@@ -1,4 +1,5 @@
-//! What schedules and triggers share: they start runs from one template, and count what has become of them.
+//! Logic shared by schedules and triggers: starting runs from a template, and tracking their
+//! outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,63 +18,63 @@ use crate::decision::Refusal;
 use crate::text::{clip, list, quoted};
 use crate::transaction::RecordKey;
 
-/// The kinds whose records can be runs.
+/// The kinds of records that a schedule or trigger can start.
 pub const STARTED: [&str; 5] = ["job", "command", KIND_PIPELINE_RUN, "tuning", "transform"];
-/// Most runs that overlap.
+/// Maximum number of overlapping runs.
 pub(super) const RUNS_MAX: usize = 100;
 
-/// What is known about the time or the event for which a run starts, by names such as `time` or `uri`.
+/// Named details of the time or event that starts a run, such as `time` or `uri`.
 pub type Facts = BTreeMap<String, Value>;
-/// Which parameter of a run gets which of the [`Facts`].
+/// Maps a run's parameter names to the [`EventFields`] that they receive.
 pub type Pass = BTreeMap<String, String>;
 
-/// What happens if a run is due while the last one has not ended.
+/// How to handle a run that is due while the previous one is still active.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Overlap {
-    /// It is left out.
+    /// Skip the new run.
     #[default]
     Skip,
-    /// It waits.
+    /// Start the new run once the previous one ends.
     Wait,
-    /// The last run is stopped.
+    /// Stop the previous run.
     Replace,
-    /// Both run.
+    /// Let both run.
     Allow,
 }
 
-/// What has become of the runs.
+/// The active runs and run counters of a schedule or trigger.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Runs {
-    /// Those that have not ended.
+    /// The runs that have not ended.
     pub running: Vec<Reference>,
-    /// Those that were started.
+    /// The number of runs started.
     #[serde(rename = "runs")]
     pub started: u64,
-    /// Those that were left out, because another one had not ended.
+    /// The number of runs skipped because another was still active.
     pub overlapped: u64,
-    /// Those that could not be started.
+    /// The number of runs that could not be started.
     pub refused: u64,
-    /// How the last one has ended, or why it could not be started.
+    /// How the last run ended, or why it could not be started.
     pub last: Option<LastRun>,
 }
 
-/// The end of a run.
+/// The outcome of the most recent run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LastRun {
-    /// Its id; absent: it could not be started.
+    /// The run's id. `None` if it could not be started.
     pub id: Option<String>,
-    /// How it has ended.
+    /// The run's terminal phase.
     pub phase: Phase,
-    /// Why.
+    /// Why the run ended.
     pub reason: String,
-    /// When.
+    /// When the run ended.
     pub ended_ms: u64,
 }
 
 impl Runs {
-    /// Notes which runs have begun and ended.
+    /// Updates which runs are active and which ended last.
     pub(super) fn follow(&mut self, view: &View<'_>) {
         let known = std::mem::take(&mut self.running);
         let changed = view.changed().filter(|key| STARTED.contains(&key.kind.as_str())).cloned();
@@ -90,12 +91,13 @@ impl Runs {
         }
     }
 
-    /// Whether one more can start now.
+    /// Returns whether another run can start now.
     pub(super) fn has_room(&self, overlap: Overlap) -> bool {
         self.running.len() < if overlap == Overlap::Allow { RUNS_MAX } else { 1 }
     }
 
-    /// The same for a run that is due. If the rule says so, it stops those that are in its way.
+    /// Returns whether a due run can start now. With the `Replace` policy, also stops the active
+    /// runs.
     pub(super) fn make_room(&self, overlap: Overlap, plan: &mut Plan) -> bool {
         if overlap == Overlap::Replace {
             plan.actions.extend(self.running.iter().map(|run| Action::Stop(run.into())));
@@ -103,14 +105,14 @@ impl Runs {
         self.has_room(overlap)
     }
 
-    /// Counts one that will never start.
+    /// Records a run that could not be started.
     pub(super) fn refuse(&mut self, reason: &str, ended_ms: u64) {
         self.last =
             Some(LastRun { id: None, phase: Phase::Failed, reason: clip(reason), ended_ms });
         self.refused += 1;
     }
 
-    /// The phase and the reason of an owner that a user has stopped.
+    /// Returns the phase and reason for a schedule or trigger that a user stopped.
     pub(super) fn stopping(&self) -> (Phase, String) {
         match self.running.is_empty() {
             true => (Phase::Stopped, "stopped".into()),
@@ -118,14 +120,15 @@ impl Runs {
         }
     }
 
-    /// The columns `runs` and `last` of its owner.
+    /// Returns the `runs` and `last` list columns.
     pub(super) fn columns(&self) -> BTreeMap<String, Value> {
         let last = self.last.as_ref().map(|last| ("last".into(), last.phase.to_string().into()));
         [("runs".into(), self.started.into())].into_iter().chain(last).collect()
     }
 }
 
-/// Refuses a template from which no run could start. `has_fact`: whether its owner knows a fact, or which ones it knows.
+/// Rejects a template from which no run could start. `check_field` accepts the name of an available
+/// event field, or says which ones exist.
 pub(super) fn check(
     template: &Child,
     pass: &Pass,
@@ -139,11 +142,13 @@ pub(super) fn check(
             "a run cannot be of the kind {found}: expected one of {expected}; a pipeline can have it as a step"
         )));
     }
+
     let mut tried = template.clone();
     for (name, fact) in pass {
         let passed = has_fact(fact).and_then(|()| set(&mut tried, name, &"/".into(), None));
         passed.map_err(|why| invalid(format!("cannot pass {}: {why}", quoted(fact))))?;
     }
+
     match template {
         Child::Workload(spec) => {
             if let Spec::Job(job) = spec {
@@ -156,54 +161,60 @@ pub(super) fn check(
         }
         Child::Record(Apply { kind, name, spec, .. }) => {
             let record = AnyRecord::of(name.to_string(), name.clone(), spec.clone(), Value::Null);
-            // What is passed to it is not known yet.
+            // With bindings, the final specification is not known yet, so it cannot be validated.
             let kind = super::named(kind).filter(|_| pass.is_empty());
             kind.map_or(Ok(()), |kind| kind.admit(&record, None, view).map(drop))
         }
     }
 }
 
-/// Whether the pipeline of a run exists, and gets the parameters that it has.
+/// Checks that a run's pipeline exists, and that the run's parameters match the declared ones.
 fn check_parameters(apply: &Apply, pass: &Pass, view: &View<'_>) -> Result<(), Refusal> {
     let run: RunSpec =
         api::json::convert(&apply.spec).map_err(|e| Refusal::Invalid(e.to_string()))?;
     let key = crate::names::find(view.records(), KIND_PIPELINE, run.pipeline.as_str())?;
     let found = view.get::<api::records::Record<PipelineSpec, Value>>(&key.kind, &key.id);
     let mut declared = found.map(|it| it.spec.definition.parameters).unwrap_or_default();
+
     let names: Vec<&str> = declared.iter().map(|it| it.name.as_str()).collect();
     let wrong = |why: String| Refusal::Invalid(format!("pipeline `{}`: {why}", run.pipeline));
     if let Some(name) = pass.keys().find(|name| !names.contains(&name.as_str())) {
         return Err(wrong(format!("it has no parameter {}{}", quoted(name), others(&names))));
     }
+
     declared.retain(|it| !pass.contains_key(&it.name));
     let mut given = run.parameters.clone();
     given.retain(|name, _| !pass.contains_key(name));
-    pipeline::parameters(&declared, &given).map(drop).map_err(wrong)
+    pipeline::parameters(&declared, &given).map(drop).map_err(|error| wrong(error.to_string()))
 }
 
 fn others(names: &[&str]) -> String {
     if names.is_empty() { String::new() } else { format!("; it has {}", list(names)) }
 }
 
-/// The next run. `variable`: what a command finds in its environment. The error is a message for the user.
+/// Builds the next run from `template`. A command also gets the given environment variable. The
+/// error is a message for the user.
 pub(super) fn run(
     template: &Child,
     pass: &Pass,
     facts: &Facts,
-    (variable, text): (&str, String),
+    variable_name: &str,
+    variable_value: String,
     view: &View<'_>,
 ) -> Result<Child, String> {
     let mut run = template.clone();
     if let Child::Workload(spec) = template {
         run = run.named(crate::names::claim_own(view.records(), spec.kind(), spec.name()));
     }
+
     for (name, fact) in pass {
         let value = facts.get(fact).ok_or_else(|| format!("it has no {}", quoted(fact)))?;
         set(&mut run, name, value, facts.get("path").filter(|_| fact == "uri"))?;
     }
+
     match &mut run {
         Child::Workload(Spec::Command(command)) => {
-            command.environment.insert(variable.to_owned(), text);
+            command.environment.insert(variable_name.to_owned(), variable_value);
         }
         Child::Workload(_) => {}
         Child::Record(apply) => {
@@ -217,14 +228,16 @@ pub(super) fn run(
     Ok(run)
 }
 
-/// Sets a channel of a workload, a variable of a command, a parameter of a pipeline, or a text in another specification.
-/// `path`: the file that the value means, if it is an object in a folder.
+/// Sets a workload's channel, a command's variable, a pipeline's parameter, or a string field of
+/// another specification. `path` is the local file behind `value`, if that is an object stored in a
+/// folder.
 fn set(run: &mut Child, name: &str, value: &Value, path: Option<&Value>) -> Result<(), String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let address = match text(path.unwrap_or(value)) {
         path if path.starts_with('/') => format!("file://{path}"),
         uri => uri,
     };
+
     match run {
         Child::Workload(Spec::Job(job)) => {
             let names: Vec<&str> = job.channels.keys().map(String::as_str).collect();
@@ -239,14 +252,14 @@ fn set(run: &mut Child, name: &str, value: &Value, path: Option<&Value>) -> Resu
             if !is_plain || name.is_empty() {
                 return Err(format!("{} is no channel, and no name of a variable", quoted(name)));
             }
-            // A variable cannot have this character.
+            // An environment variable cannot contain NUL.
             command.environment.insert(name.to_owned(), text(value).replace('\0', " "));
         }
         Child::Workload(Spec::Replicas(_)) => {}
         Child::Record(Apply { kind, spec, .. }) if kind == KIND_PIPELINE_RUN => {
             let mut typed: RunSpec =
                 api::json::convert(&*spec).map_err(|error| error.to_string())?;
-            // The pipeline reads a text as the type of its parameter.
+            // The pipeline parses the string as the parameter's type.
             typed.parameters.insert(name.to_owned(), text(value).into());
             *spec = serde_json::json!(typed);
         }

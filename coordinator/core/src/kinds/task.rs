@@ -1,4 +1,5 @@
-//! The types of the leader's tasks. A kind and a handler only see the input and the output; in between, they are JSON.
+//! Typed definitions of the leader's background tasks. Record kinds and task handlers see typed
+//! inputs and outputs, which travel between them as JSON.
 
 use std::fmt;
 
@@ -11,9 +12,10 @@ use serde_json::{Value, json};
 use super::view::View;
 use crate::decision::{Task, Weight};
 
-/// Slow work that turns an `In` into an `Out`. Declare it as a `static`: then only this crate compiles its decoders.
+/// A type of background task that turns an `In` into an `Out`. Declare it as a `static`, so that
+/// only this crate compiles its decoders.
 pub struct TaskType<In, Out> {
-    /// What is done, as the end of "cannot …".
+    /// A description of the work, phrased to follow "cannot …".
     pub work: &'static str,
     weight: Weight,
     input: Codec<In>,
@@ -27,53 +29,59 @@ struct Codec<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Codec<T> {
-    const JSON: Self = Self { encode: |it| json!(it), decode: |it| api::json::convert(it) };
+    const JSON: Self = Self { encode: |value| json!(value), decode: |value| api::json::convert(value) };
 }
 
 impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> TaskType<In, Out> {
-    /// See [`Self::work`].
+    /// Defines a task type. See [`Self::work`] for how to phrase `work`.
     pub const fn new(work: &'static str, weight: Weight) -> Self {
         Self {
             work,
             weight,
             input: Codec::<In>::JSON,
-            // It fails only for an input that cannot be encoded either.
+            // This fails only for an input that cannot be encoded either.
             addresses: |it| address::of(it).unwrap_or_default(),
             output: Codec::<Out>::JSON,
         }
     }
 
-    /// The same with [`Weight::Light`].
+    /// Defines a task type with [`Weight::Light`].
     pub const fn light(work: &'static str) -> Self {
         Self::new(work, Weight::Light)
     }
 }
 
 impl<In, Out> TaskType<In, Out> {
-    /// A task of this type. `name`: see [`Task::name`].
+    /// Creates a task of this type. See [`Task::name`] for `name`.
     pub fn task(&self, name: impl Into<String>, input: &In) -> Task {
         let addresses = (self.addresses)(input);
         Task { input: (self.input.encode)(input), addresses, ..self.started(name) }
     }
 
-    /// Keeps a task of the last plan, which needs no input any more.
+    /// Creates an entry that keeps a task from the previous plan, without resending its input.
     pub fn started(&self, name: impl Into<String>) -> Task {
-        let (input, addresses, tenant) = Default::default();
-        Task { name: name.into(), work: self.work, weight: self.weight, input, addresses, tenant }
+        Task {
+            name: name.into(),
+            work: self.work,
+            weight: self.weight,
+            input: Value::Null,
+            addresses: Vec::new(),
+            tenant: Default::default(),
+        }
     }
 
-    /// The result of a task of the last plan, if it has ended.
+    /// Returns the result of a task from the previous plan, if it has finished.
     pub fn result(&self, view: &View<'_>, name: &str) -> Option<Result<Out, String>> {
         let decode = |output| (self.output.decode)(output).map_err(|error| error.to_string());
         Some(view.result(name)?.as_ref().map_err(String::clone).and_then(decode))
     }
 
-    /// The input of a task, for its handler.
+    /// Decodes a task's input for its handler.
     pub fn decode(&self, input: &Value) -> Result<In, TaskError> {
         (self.input.decode)(input).map_err(TaskError::lasting)
     }
 
-    /// The output of a handler, for the leader.
+    /// Encodes a handler's output for the leader.
     pub fn encode(&self, output: &Out) -> Value {
         (self.output.encode)(output)
     }

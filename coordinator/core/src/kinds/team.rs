@@ -1,5 +1,6 @@
-//! The kinds that say who may do what: users, projects, keys, the owners of buckets, closed places, and whether roles are on.
-//! `rights.rs` reads them. They never leave Raft, so every coordinator can check a request at once.
+//! The record kinds for access control: users, projects, keys, bucket ownership, restricted
+//! locations, and whether roles are enabled. `rights.rs` reads them. They never leave Raft, so
+//! every coordinator can check a request immediately.
 
 pub mod identity;
 mod key;
@@ -21,7 +22,9 @@ pub use self::identity::{Invitation, WorkerIdentity};
 pub(crate) use self::key::bind_keys;
 pub use self::key::{Key, KeySpec};
 pub use self::places::{Places, PlacesSpec};
-pub use self::project::{Leftovers, Project, ProjectSpec, SET_ASIDE, project, projects};
+pub use self::project::{
+    Leftovers, Project, ProjectSpec, ProjectSpecError, SET_ASIDE, project, projects,
+};
 pub(crate) use self::project::{check_exists, is_of_earlier};
 pub use self::user::{User, UserSpec};
 use super::hooks::Hooks;
@@ -42,15 +45,16 @@ pub const SHARED: [&str; 8] = [
     WorkerIdentity::NAME,
     Invitation::NAME,
 ];
-/// The bucket that a store in a folder has for all projects.
+/// The bucket that a folder-backed store provides for all projects.
 pub(crate) const OWN_BUCKET: &str = "cohort";
 
-/// Whether it is one of these kinds.
+/// Returns whether `kind` is the bucket kind or a cluster-wide kind.
 pub fn has_kind(kind: &str) -> bool {
     kind == Bucket::NAME || SHARED.contains(&kind)
 }
 
-/// A record of one of these kinds, unless it is being deleted. One that cannot be read gives no rights.
+/// Reads an access-control record, unless it is being deleted. An unreadable record grants no
+/// permissions.
 pub fn read<K: Kind>(records: &Records, id: &str) -> Option<RecordOf<K>> {
     let found: RecordOf<K> = serde_json::from_slice(&records.get_live(K::NAME, id)?.json).ok()?;
     (found.desired == Desired::Running).then_some(found)
@@ -60,30 +64,32 @@ fn all<K: Kind>(records: &Records) -> Vec<RecordOf<K>> {
     records.live(K::NAME, "").filter_map(|(key, _)| read::<K>(records, &key.id)).collect()
 }
 
-/// The row of a record that stays in Raft.
+/// Builds the list row for a record that stays in Raft.
 fn row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> Row {
     Row::new(Phase::Succeeded, reason, record.created_ms, None).with(K::COLUMNS.iter().zip(values))
 }
 
-/// Says to which project a bucket belongs. See [`is_open`] for one without such a record.
+/// The record kind that assigns a bucket to a project. See [`is_open_to_default_project`] for
+/// buckets without a record.
 #[derive(Debug)]
 pub struct Bucket;
 
-/// Which bucket it is.
+/// The specification of a bucket claim.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BucketSpec {
-    /// Its name, which is also the id of the record.
+    /// The bucket name, which is also the record's id.
     pub bucket: String,
 }
 
-/// The request that gives a bucket to the caller's project, unless it has an owner.
+/// Builds the request that claims an unowned bucket for the caller's project.
 pub fn claim(bucket: &str) -> Apply {
     let (name, spec) = (super::model_group::name_for(bucket), json!({ "bucket": bucket }));
     Apply { expected: Expected::Absent, ..Apply::new(Bucket::NAME, name, spec) }
 }
 
-/// Whether a bucket that nobody has claimed belongs to the default project. One that another project has given up does not.
+/// Returns whether an unclaimed bucket belongs to the default project. A bucket that another
+/// project gave up does not.
 pub fn is_open(records: &Records, bucket: &str) -> bool {
     is_plain_bucket(bucket)
         && bucket != OWN_BUCKET
@@ -124,7 +130,9 @@ impl Kind for Bucket {
                 quoted(name)
             )));
         }
-        // Beside a store in S3, a claim says that the bucket of this name is no stranger's.
+
+        // With a store in S3, this name can be claimed: the claim confirms that the bucket is not a
+        // stranger's.
         if name == OWN_BUCKET && !view.store.starts_with("s3://") {
             return Err(Refusal::Invalid(format!(
                 "the bucket `{name}` is the cluster's own: each project has `s3://{name}/projects/PROJECT/` in it"
@@ -138,11 +146,12 @@ impl Kind for Bucket {
     }
 }
 
-/// The one record that says whether roles are on.
+/// The kind of the single record that says whether roles are enabled.
 #[derive(Debug)]
 pub struct Roles;
 
-/// What it says. It gets no further field: an earlier release takes a record that it cannot read for "on".
+/// The roles setting. Never add a field: earlier releases treat a record that they cannot read as
+/// enabled.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RolesSpec {
@@ -170,7 +179,7 @@ impl Kind for Roles {
         ..Hooks::NONE
     };
     type Spec = RolesSpec;
-    /// The address of the store. No project may name the objects of another one in it.
+    /// The store's URI, within which no project may refer to another project's objects.
     type Status = String;
 
     fn admit(
@@ -182,6 +191,7 @@ impl Kind for Roles {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
         }
+
         if !record.spec.are_on
             && let Some(worker) = all::<WorkerIdentity>(view.records()).first()
         {
@@ -190,6 +200,7 @@ impl Kind for Roles {
                 worker.id
             )));
         }
+
         let users = all::<User>(view.records());
         if record.spec.are_on && !users.iter().any(|user| user.spec.is_administrator) {
             return Err(Refusal::Conflict(
@@ -211,25 +222,25 @@ impl Kind for Roles {
     }
 }
 
-/// Whether every caller needs a key, a session or the cluster's token.
+/// Returns whether every caller needs a key, a session or the cluster's token.
 pub fn are_on(records: &Records) -> bool {
     records.get_live(Roles::NAME, Roles::ID).is_some()
         && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.are_on)
 }
 
-/// Whether a record of this kind can change [`is_strict`].
+/// Returns whether a record of this kind can change [`is_strict`].
 pub(crate) fn sets_strictness(kind: &str) -> bool {
     [Roles::NAME, Places::NAME].contains(&kind)
 }
 
-/// Whether roles were turned on with `--strict`.
+/// Returns whether roles were enabled with `--strict`.
 pub fn is_strict(records: &Records) -> bool {
     records.get_live(Places::NAME, Places::ID).is_some()
         && read::<Places>(records, Places::ID).is_none_or(|found| found.spec.is_strict)
         && are_on(records)
 }
 
-/// The address of the store; empty: not known, because roles were never on.
+/// Returns the store's URI, or an empty string if roles were never enabled.
 pub(crate) fn store(records: &Records) -> String {
     read::<Roles>(records, Roles::ID).map(|found| found.status).unwrap_or_default()
 }

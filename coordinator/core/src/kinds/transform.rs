@@ -1,5 +1,8 @@
-//! Batch transforms: a model answers all records of some files. A transform waits for its model and starts one command,
-//! whose processes do the work (`serve/src/transform.rs`). The engine places them, and starts them again after a loss.
+//! Batch transforms, which run a model on every record in a set of files. A transform waits for its
+//! model and starts one command, whose processes do the work (`serve/src/transform.rs`). The engine
+//! places those processes and restarts lost ones.
+
+mod error;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -20,6 +23,7 @@ use api::units::{ByteSize, Span};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::error::TransformSpecError;
 use super::analysis::hour_folder;
 use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
@@ -30,17 +34,18 @@ use crate::decision::Refusal;
 use crate::kinds::task::TaskType;
 use crate::text::{clip, count};
 
-/// Most instances. Each of them reports its progress to the record of the command.
+/// Maximum number of instances. Each one reports its progress to the command's record.
 const INSTANCES_MAX: u32 = 256;
-/// How often the processes start again after the model has crashed, if they save nothing in between.
+/// How many times the processes restart after model crashes with no saved progress in between.
 const CRASHES_MAX: u32 = 2;
-/// Most repetitions of a request.
+/// Maximum number of retries per request.
 const RETRIES_MAX: u32 = 10;
 
-/// Leaves the manifests of its data and answers for monitors.
+/// The task that writes manifests of a transform's inputs and outputs for monitors.
 pub static CAPTURE: TaskType<Captured, ()> = TaskType::light("list its files for monitors");
 
-/// Asks to write manifests of the data and the answers, as `FOLDER/input/FILE` and `FOLDER/output/FILE`.
+/// A request to write the input and output manifests to `FOLDER/input/FILE` and
+/// `FOLDER/output/FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "see above")]
 pub struct Captured {
@@ -50,81 +55,82 @@ pub struct Captured {
     pub file: String,
 }
 
-/// A model that answers all records of some files.
+/// The record kind for batch transforms.
 #[derive(Debug)]
 pub struct Transform;
 
-/// What a transform does.
+/// The specification of a batch transform.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TransformSpec {
-    /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. The record has the version that this meant when it was created.
+    /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. The stored record pins the version that this
+    /// resolved to at creation.
     pub model: String,
-    /// The data, and what becomes of them.
+    /// The input, output and batching settings.
     pub batch: Batch,
-    /// Number of processes, each with a copy of the model; absent: one.
+    /// The number of processes, each with a copy of the model. `None` means one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instances: Option<Ranks>,
-    /// The machine that each of them would like.
+    /// The preferred instance type for each process.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
-    /// What each of them needs; absent: what a replica of the model needs.
+    /// The resources for each process. `None` uses those of one replica of the model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<TaskResources>,
-    /// Further variables for the program of the model.
+    /// Extra environment variables for the model's program.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
-    /// It is stopped when it reaches one of them.
+    /// Time limits. The transform is stopped when it reaches any of them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<Limit, Span>,
-    /// The folder in which it leaves the lists of its files when it has succeeded, for monitors.
+    /// The folder that receives file manifests for monitors once the transform succeeds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::written")]
     pub capture: Option<String>,
-    /// The request `CreateTransformJob` that has created it.
+    /// The `CreateTransformJob` request that created the transform.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
-/// What has become of a transform.
+/// The status of a batch transform.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TransformStatus {
-    /// Its state.
+    /// The transform's phase.
     pub phase: Phase,
-    /// Why.
+    /// Why the transform is in this phase.
     pub reason: String,
-    /// Whether its command was submitted.
+    /// Whether the command was submitted.
     pub is_submitted: bool,
     /// The id of that command.
     pub command: Option<Name>,
-    /// Number of records whose answers are saved.
+    /// Number of records whose responses are saved.
     pub records: u64,
-    /// Their bytes in the files.
+    /// The input size of those records.
     pub bytes: u64,
-    /// Number of all files.
+    /// Total number of input files.
     pub all_files: u64,
-    /// Their bytes.
+    /// Total size of the input files.
     pub all_bytes: u64,
-    /// How often its processes have started again.
+    /// How many times the processes have restarted.
     pub restarts: u64,
-    /// Something that may be wrong with its results.
+    /// A possible problem with the results.
     pub warning: Option<String>,
-    /// Whether it has left the lists of its files.
+    /// Whether the manifests for monitors have been written.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_captured: bool,
-    /// When it first ran.
+    /// When the command first ran.
     pub started_ms: Option<u64>,
-    /// When it ended.
+    /// When the transform ended.
     pub ended_ms: Option<u64>,
 }
 
 impl TransformSpec {
-    /// Refuses what cannot work, whatever the model and the data are.
+    /// Validates everything that does not depend on the model or the data.
     ///
     /// # Errors
-    /// Says what was found and expected.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns a message with the invalid value and what was expected.
+    pub fn check(&self) -> Result<(), TransformSpecError> {
         let Batch { data, output, payload, concurrency, retries, timeout, .. } = &self.batch;
         let (payload, at_once) = (payload.map_or(0, |it| it.0), concurrency.map_or(1, u32::from));
         let instances = self.instances.unwrap_or(Ranks::Fixed(NonZeroU32::MIN));
@@ -134,43 +140,46 @@ impl TransformSpec {
             ("retries", retries.unwrap_or(0), RETRIES_MAX),
         ] {
             if found > most {
-                return Err(format!("found {found} {what}, expected at most {most}"));
+                return Err(TransformSpecError::CountTooLarge { quantity: what, found, max: most });
             }
         }
+
         if payload.saturating_mul(at_once.into()) > PAYLOAD_BYTES_MAX {
-            let (all, most) = (count(at_once as usize, "request"), ByteSize(PAYLOAD_BYTES_MAX));
-            let each = ByteSize(payload);
-            return Err(format!("found {all} of {each} at once, expected at most {most} in all"));
+            return Err(TransformSpecError::PayloadTooLarge {
+                concurrency: at_once,
+                payload: ByteSize(payload),
+            });
         }
+
         let is_binary = matches!(self.batch.split, Some(Split::RecordIo | Split::TfRecord));
         let types = [&self.batch.content_type, &self.batch.accept].into_iter().flatten();
         let is_plain = |text: &String| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
-        // In a folder, the answers lie beside the data.
+        // If both are the same folder, the outputs are written next to the data, which is fine.
         let is_same = data == output && !output.ends_with('/');
         let is_in_buckets = [data, output].into_iter().chain(&self.capture).all(|it| is_object(it));
         let can_capture = is_in_buckets && self.batch.rule != Some(Rule::Manifest);
+
         let problems = [
-            (
-                self.capture.is_some() && !can_capture,
-                "a capture needs a bucket for itself, the data and the output, and no manifest",
-            ),
-            (is_same, "the output would replace the data: choose another address"),
-            (instances.min() > instances.max(), "the range of instances is empty"),
-            (timeout.is_some_and(|it| it.0.is_zero()), "the time-out is 0"),
-            (is_binary && self.batch.has_filters(), "filters and joins need CSV or JSON"),
-            (!types.into_iter().all(is_plain), "a content type must consist of ASCII characters"),
+            (self.capture.is_some() && !can_capture, TransformSpecError::CaptureUnsupported),
+            (is_same, TransformSpecError::OutputReplacesData),
+            (instances.min() > instances.max(), TransformSpecError::EmptyInstanceRange),
+            (timeout.is_some_and(|it| it.0.is_zero()), TransformSpecError::ZeroTimeout),
+            (is_binary && self.batch.has_filters(), TransformSpecError::FiltersOnBinaryData),
+            (!types.into_iter().all(is_plain), TransformSpecError::NonAsciiContentType),
         ];
         if let Some((_, problem)) = problems.into_iter().find(|(is_there, _)| *is_there) {
-            return Err(problem.to_owned());
+            return Err(problem);
         }
-        self.resources.iter().try_for_each(TaskResources::validate).map_err(|e| e.to_string())
+
+        Ok(self.resources.iter().try_for_each(TaskResources::validate)?)
     }
 
-    /// The command that does the work.
+    /// Builds the command that runs the transform.
     fn command(&self, name: &Name, mut model: ModelFact) -> CommandSpec {
         let Self { batch, .. } = self;
         let argv = [KIND_TRANSFORM, &self.model, "--data", &batch.data, "--output", &batch.output];
         let mut command = CommandSpec::new(name.clone(), argv.map(str::to_owned).into());
+
         if let Some(program) = &mut model.program {
             program.environment.extend(variables(batch).chain(self.environment.clone()));
             program.instance = self.instance.clone().or(program.instance.take());
@@ -182,6 +191,7 @@ impl TransformSpec {
             command.resources = self.resources.clone().unwrap_or_default();
             command.instance = model::built_in_instance(self.instance.as_ref());
         }
+
         CommandSpec {
             ranks: self.instances.unwrap_or(command.ranks),
             retries: CRASHES_MAX,
@@ -192,7 +202,7 @@ impl TransformSpec {
     }
 }
 
-/// What SageMaker tells a container about a transform.
+/// Returns the environment variables that SageMaker sets for a transform container.
 fn variables(batch: &Batch) -> impl Iterator<Item = (String, String)> {
     let strategy =
         |most: NonZeroU32| if most.get() == 1 { "SINGLE_RECORD" } else { "MULTI_RECORD" };
@@ -205,7 +215,7 @@ fn variables(batch: &Batch) -> impl Iterator<Item = (String, String)> {
     all.into_iter().filter_map(|(name, value)| Some((format!("SAGEMAKER_{name}"), value?)))
 }
 
-/// The name of a transform that needs a version of a model.
+/// Returns the name of an unfinished transform that needs this model version.
 fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
     let (all, model) = (view.live::<RecordOf<Transform>>(KIND_TRANSFORM), model.to_string());
     let mut running = all.into_iter().filter(|one| one.status.ended_ms.is_none());
@@ -241,10 +251,12 @@ impl Kind for Transform {
     ) -> Result<(), Refusal> {
         let name = &record.name;
         if let Some(former) = former {
-            // The same again ends a stop, so that its command can be resumed.
+            // Reapplying the same spec is allowed: it clears a stop, so that the command can be
+            // resumed.
             let text = format!("transform `{name}` already exists: choose another name");
             return (former.spec == record.spec).then_some(()).ok_or(Refusal::Exists(text));
         }
+
         let invalid = |problem| Refusal::Invalid(format!("transform `{name}`: {problem}"));
         for uri in [&record.spec.batch.data, &record.spec.batch.output] {
             if !uri.starts_with("file:///") && !is_object(uri) {
@@ -252,7 +264,8 @@ impl Kind for Transform {
                 return Err(invalid(format!("found `{uri}`, expected `file:///…` or `s3://…`")));
             }
         }
-        record.spec.check().map_err(invalid)?;
+        record.spec.check().map_err(|error| invalid(error.to_string()))?;
+
         let found = model::find(view.records(), &record.spec.model)?;
         model::check_approved(view.records(), &found)?;
         if let State::Failed(reason) = model::state(&found) {
@@ -295,7 +308,7 @@ impl Kind for Transform {
     }
 }
 
-/// A transform that captures has not ended before monitors can find its files.
+/// Writes the manifests for monitors, and keeps the transform running until they exist.
 fn capture(
     id: &str,
     spec: &TransformSpec,
@@ -308,6 +321,7 @@ fn capture(
     else {
         return;
     };
+
     let (batch, file) = (spec.batch.clone(), format!("{}/{id}.json", hour_folder(ended_ms)));
     plan.tasks.push(CAPTURE.task(CAPTURE.work, &Captured { batch, folder, file }));
     match CAPTURE.result(view, CAPTURE.work) {
@@ -320,7 +334,8 @@ fn capture(
     }
 }
 
-/// The command of a transform that has none, as soon as its model is ready. An error is its end.
+/// Returns the command to submit once the model is ready. An error holds the transform's terminal
+/// phase and reason.
 fn start(
     desired: Desired,
     name: &Name,
@@ -336,6 +351,7 @@ fn start(
     } else if status.is_submitted {
         return failed("its command was deleted".into());
     }
+
     let (id, found) = (&spec.model, view.get::<RecordOf<Model>>(KIND_MODEL, &spec.model));
     match found.as_ref().map(model::state) {
         None => failed(format!("model `{id}` was deleted")),
@@ -352,7 +368,7 @@ fn start(
 }
 
 impl TransformStatus {
-    /// Takes over the state of its command, also if a user resumes that.
+    /// Copies the state of the transform's command, even one that a user resumed.
     fn follow(&mut self, Workload { id, status: of, .. }: &Workload<CommandSpec>) {
         let shares = of.progress.iter();
         let (records, bytes) = shares.fold((0, 0), |(records, bytes): (u64, u64), share| {
@@ -366,6 +382,7 @@ impl TransformStatus {
             }
             (self.all_files, self.all_bytes) = (first.all_files, first.all_bytes);
         }
+
         let (records, files) =
             (count(self.records as usize, "record"), count(self.all_files as usize, "file"));
         let last = of.first_cause.as_ref().filter(|it| it.generation == of.generation);
@@ -378,6 +395,7 @@ impl TransformStatus {
             }
             _ => of.reason.clone(),
         };
+
         (self.phase, self.command, self.restarts) = (of.phase, Some(id.clone()), of.restarts);
         self.warning.clone_from(&of.warning);
         self.started_ms = of.started_ms;

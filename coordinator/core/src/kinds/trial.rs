@@ -1,4 +1,4 @@
-//! Trials of SageMaker's API: groups of runs in an experiment. The runs say to which ones they belong.
+//! SageMaker trials: groups of runs within an experiment. Membership is stored on the runs.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -8,17 +8,17 @@ use super::kind::{Kind, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
 
-/// A trial.
+/// The record kind for SageMaker trials.
 #[derive(Debug)]
 pub struct Trial;
 
-/// What it says.
+/// The specification of a trial.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrialSpec {
-    /// The id of its experiment.
+    /// The id of the trial's experiment.
     pub experiment: String,
-    /// The request `CreateTrial`, with later changes.
+    /// The original `CreateTrial` request, with later updates applied.
     pub request: Value,
 }
 
@@ -27,7 +27,7 @@ impl Kind for Trial {
     const COLUMNS: &'static [&'static str] = &["title", "experiment"];
     const IS_ACTIVE: bool = false;
     type Spec = TrialSpec;
-    /// When it was last changed.
+    /// When the trial was last changed.
     type Status = u64;
 
     fn admit(

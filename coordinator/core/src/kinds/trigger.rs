@@ -1,7 +1,9 @@
-//! Triggers: new objects or changes of records start a run, or are sent to a webhook.
+//! Triggers, which start a run or call a webhook when objects arrive or records change.
 //!
-//! Both sources make records of the kind [`Event`], which wait as children of their trigger. Invariants:
-//! - an event is recorded in the transaction of its cause, and removed in that of its run, so it runs once, whoever leads;
+//! Both sources create [`TriggerEvent`] records, which queue up as children of their trigger.
+//! Invariants:
+//! - an event is recorded in the same transaction as its cause, and removed in the transaction that
+//!   starts its run, so it runs once even if the leader changes;
 //! - the event for a webhook is removed after its delivery, so it arrives at least once.
 
 mod event;
@@ -28,25 +30,26 @@ use super::view::View;
 use crate::decision::Refusal;
 use crate::text::{count, quoted};
 
-/// The tag with which a run names its trigger.
+/// The tag on a run that names its trigger.
 pub const TRIGGER_TAG: &str = "trigger";
-/// The tag with what has happened.
+/// The tag that describes the event that started a run.
 pub const EVENT_TAG: &str = "trigger-event";
-/// The tag with all triggers that have led to a record, joined by commas. Children and models inherit it.
+/// The tag that lists all triggers that led to a record, separated by commas. Children and models
+/// inherit it.
 pub const CHAIN_TAG: &str = "triggered-by";
-/// The leader tries all of them on each transaction.
+/// The number of triggers is limited because the leader evaluates all of them for each transaction.
 const TRIGGERS_MAX: usize = 1_000;
 const URL_BYTES_MAX: usize = 2_000;
 
-/// What to wait for, and what to do then.
+/// The specification of a trigger: which events to wait for, and how to react.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TriggerSpec {
-    /// Where its events come from.
+    /// Where the events come from.
     pub source: Source,
-    /// What it does for each.
+    /// The action taken for each event.
     pub target: Target,
-    /// Its events wait.
+    /// Whether events are queued instead of handled.
     #[serde(default)]
     pub paused: bool,
 }
@@ -59,81 +62,82 @@ pub enum Source {
     Objects(Objects),
     /// Records that change.
     Records(Watch),
-    /// The notifications of asynchronous endpoints with this topic. They wait in the store, and are no events.
+    /// Notifications from asynchronous endpoints with this topic. They queue in the store, not as
+    /// event records.
     Topic(#[serde(serialize_with = "api::spec::address::topic")] String),
 }
 
-/// What is done for an event.
+/// The action that a trigger takes for an event.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Target {
-    /// A run starts.
+    /// Starts a run.
     Start {
-        /// Its template.
+        /// The run's template.
         run: Child,
-        /// What it gets of the event.
+        /// The event fields passed to the run's parameters.
         #[serde(default)]
         pass: Pass,
-        /// What happens if the last one has not ended.
+        /// How to handle an event while the previous run is still active.
         overlap: Overlap,
     },
-    /// The event is sent there.
+    /// Sends the event to a webhook.
     Webhook {
-        /// The address.
+        /// The webhook's URL.
         url: String,
-        /// The key for signatures, encrypted for this address.
+        /// The signing key, encrypted for this URL.
         secret: String,
     },
 }
 
-/// What has become of the events.
+/// The status of a trigger.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TriggerStatus {
-    /// Running, also while it is paused, until it is stopped.
+    /// Running, even while paused, until the trigger is stopped.
     pub phase: Phase,
-    /// What it does, in one sentence.
+    /// One sentence on what the trigger is doing.
     pub reason: String,
-    /// For a webhook, a run is a delivery.
+    /// The active runs and run counters. For a webhook, each delivery counts as a run.
     #[serde(flatten)]
     pub runs: Runs,
-    /// Events that wait.
+    /// The number of queued events.
     pub waiting: usize,
-    /// Events for which there was no room.
+    /// The number of events dropped because the queue was full.
     pub lost: u64,
-    /// The events whose last attempt has failed, by their ids.
+    /// The events whose last attempt failed, keyed by id.
     pub retries: BTreeMap<String, Failure>,
-    /// The last ones that were given up.
+    /// The most recent events that were abandoned.
     pub failures: Vec<Failure>,
-    /// When the present hour began, and the runs since then.
+    /// The start of the current one-hour window, and the number of runs in it.
     pub hour: (u64, u32),
-    /// The key in the store of the list of objects that it knows.
+    /// The store key of the listing of objects already seen.
     pub seen: Option<String>,
-    /// The number of such lists so far.
+    /// The number of listings written so far.
     pub lists: u64,
-    /// It does not look for objects before this time.
+    /// The earliest time for the next object scan.
     pub look_ms: u64,
-    /// Why the last look has failed.
+    /// Why the last object scan failed.
     pub problem: Option<String>,
-    /// When it was stopped.
+    /// When the trigger was stopped.
     pub ended_ms: Option<u64>,
 }
 
 /// An event whose run could not start, or that could not be delivered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What had happened.
+    /// A description of the event.
     pub event: String,
-    /// How often it was tried.
+    /// The number of attempts.
     pub attempts: u32,
     /// Why the last attempt has failed.
     pub reason: String,
-    /// When it is tried again, or was given up.
+    /// When the event will be retried, or when it was abandoned.
     pub time_ms: u64,
 }
 
 impl Source {
-    /// "new objects below `s3://data/in/`".
+    /// Describes the source, such as "new objects below `s3://data/in/`".
     pub fn shown(&self) -> String {
         match self {
             Self::Objects(Objects { uri, suffix, .. }) if suffix.is_empty() => {
@@ -162,11 +166,11 @@ impl Source {
 }
 
 impl Target {
-    /// "starts the job `digits`".
+    /// Describes the target, such as "starts the job `digits`".
     pub fn shown(&self) -> String {
         match self {
             Self::Start { run, .. } => format!("starts the {} `{}`", run.kind(), run.name()),
-            // Some services have a secret in the path.
+            // Show only the origin, because some services have a secret in the path.
             Self::Webhook { url, .. } => {
                 let origin: Vec<&str> = url.splitn(4, ['/', '?']).take(3).collect();
                 format!("calls {}", quoted(&origin.join("/")))
@@ -175,7 +179,7 @@ impl Target {
     }
 }
 
-/// The kind.
+/// The record kind for triggers.
 #[derive(Debug)]
 pub struct Trigger;
 
@@ -200,23 +204,28 @@ impl Kind for Trigger {
             let text = format!("there are {TRIGGERS_MAX} triggers already: delete some of them");
             return Err(Refusal::Invalid(text));
         }
+
         match &mut spec.source {
             Source::Objects(objects) => objects.check(),
             Source::Records(watch) => watch.check(),
             Source::Topic(_) if matches!(spec.target, Target::Start { .. }) => {
                 Err("a topic can only call a webhook: to start runs, wait for new objects among the outputs".into())
             }
-            Source::Topic(topic) => check_topic(topic),
+            Source::Topic(topic) => check_topic(topic).map_err(String::from),
         }
         .map_err(Refusal::Invalid)?;
+
         match (&spec.source, former.map(|it| &it.source)) {
             (Source::Objects(new), Some(Source::Objects(old))) if new.is_same_place(old) => {}
             _ => (status.seen, status.problem) = (None, None),
         }
-        // Whatever was wrong may be mended now.
+
+        // The change may have fixed an earlier failure, so retry immediately.
         status.look_ms = 0;
         status.retries.values_mut().for_each(|retry| retry.time_ms = view.now.0);
-        // It must be possible to pause one whose pipeline is gone.
+
+        // Validate the target only on change, so that a trigger whose pipeline was deleted can
+        // still be paused.
         if former.is_some_and(|it| it.source == spec.source && it.target == spec.target) {
             return Ok(());
         }
@@ -250,19 +259,23 @@ impl Kind for Trigger {
             plan.folder = (record.status.lists > 0).then(|| objects::folder(record));
             let status = &mut record.status;
             (status.phase, status.reason) = status.runs.stopping();
-            (status.waiting, status.retries) = Default::default();
+            status.waiting = 0;
+            status.retries.clear();
             status.ended_ms = status.ended_ms.or(Some(view.now.0));
             status.ended_ms.take_if(|_| !status.phase.is_terminal());
             return plan;
         }
+
         let brake = queue::advance(record, view, &mut plan);
         objects::look(record, view, &mut plan);
+
         let (spec, status) = (&record.spec, &mut record.status);
         let failed = status.retries.values().next().map(|retry| {
             format!("{} failed: {}", count(retry.attempts as usize, "attempt"), retry.reason)
         });
         let doing = spec.paused.then(|| "paused".to_owned()).or(brake).or(failed);
         let doing = doing.or_else(|| status.problem.clone());
+
         (status.phase, status.ended_ms) = (Phase::Running, None);
         status.reason = match (status.waiting, doing) {
             (0, None) => format!("waiting for {}", spec.source.shown()),
@@ -281,14 +294,11 @@ impl Kind for Trigger {
 ///
 /// # Errors
 /// A message for the user.
-pub fn check_topic(topic: &str) -> Result<(), String> {
+pub fn check_topic(topic: &str) -> Result<(), TopicError> {
     let is_plain = topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     match is_plain && (1..=256).contains(&topic.len()) {
         true => Ok(()),
-        false => Err(format!(
-            "the topic is {}: expected 1 to 256 letters, digits, `-`, `_` or `.`",
-            quoted(topic)
-        )),
+        false => Err(TopicError::InvalidName { topic: quoted(topic) }),
     }
 }
 
@@ -300,6 +310,7 @@ fn check_url(url: &str, view: &View<'_>) -> Result<(), String> {
                     should check the signature instead"
             .into());
     }
+
     let is_plain = url.bytes().all(|byte| byte.is_ascii_graphic());
     match is_plain && !host.is_empty() && url.len() <= URL_BYTES_MAX {
         true => webhooks::check_host(view.records(), host),
@@ -310,3 +321,16 @@ fn check_url(url: &str, view: &View<'_>) -> Result<(), String> {
         )),
     }
 }
+
+/// A text cannot be the name of a topic.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum TopicError {
+    /// The name is empty, too long or has illegal characters.
+    #[error("the topic is {topic}: expected 1 to 256 letters, digits, `-`, `_` or `.`")]
+    InvalidName {
+        /// The name, quoted.
+        topic: String,
+    },
+}
+
+api::error_into_message!(TopicError);

@@ -1,6 +1,7 @@
 //! Tuning jobs: searches for the hyperparameters with which a job or a command does best.
 //!
-//! Invariant: a trial is marked as submitted in the transaction that submits it, so it runs once, whoever leads.
+//! Invariant: a trial is marked as submitted in the transaction that submits it, so it runs once
+//! even if the leader changes.
 
 mod admit;
 mod completion;
@@ -16,7 +17,7 @@ use api::records::Desired;
 use api::spec::command::SourceId;
 use serde_json::Value;
 
-pub use self::admit::check;
+pub use self::admit::{TuningSpecError, check};
 pub use self::observe::{FinalValue, READ_OBJECTIVE, Reading};
 pub use self::page::{Page, PageSpec, assemble, page_ids, rank, trials};
 pub use self::propose::{PROPOSE, Question};
@@ -25,14 +26,14 @@ pub use self::spec::{
     TRIALS_MAX, Template, TuningSpec, WarmStart,
 };
 pub use self::status::{Counts, End, Trial, TuningStatus};
-pub use self::template::{TRIAL_TAG, TUNING_TAG, examples, is_job_key, job_with};
+pub use self::template::{TRIAL_TAG, TUNING_TAG, TrialJobError, examples, is_job_key, job_with};
 use super::child::Child;
 use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::{Millis, Refusal};
 
-/// The kind.
+/// The record kind for hyperparameter searches.
 #[derive(Debug)]
 pub struct Tuning;
 
@@ -45,7 +46,7 @@ impl Kind for Tuning {
         "cluster example digits\ncluster tune digits/job.toml --param learning_rate=log:1e-4..0.1",
     ];
     const HOOKS: &'static Hooks = &Hooks {
-        // The record of a trial does not say which of the two it was.
+        // A trial's record does not say which of the two stopped it.
         stopped_by: "stopped by its search or a user",
         ..Hooks::NONE
     };
@@ -73,6 +74,7 @@ impl Kind for Tuning {
             ("model", best.and_then(|best| best.model.as_ref()).map(|it| it.to_string().into())),
             ("request", spec.request.as_ref().map(|_| "tuning".into())),
         ];
+
         let columns = columns.into_iter().filter_map(|(name, value)| Some((name, value?)));
         Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
@@ -90,15 +92,18 @@ impl Kind for Tuning {
         if record.status.ended_ms.is_some() {
             return plan;
         }
+
         observe::follow(record, view, &mut plan);
         completion::decide(record, view.now, &mut plan);
         if record.status.end.is_none() {
             propose::next(record, view, &mut plan);
         }
-        // One new child at a time, so that a refusal is about that one.
+
+        // Create one child at a time, so that a refusal can only be about that child.
         if record.desired == Desired::Running && !template::submit(record, view, &mut plan) {
             page::fill(record, view, &mut plan);
         }
+
         completion::describe(record, view.now);
         let deadline = completion::deadline(record).filter(|time| view.now.0 < *time);
         plan.wake = deadline.filter(|_| record.status.ended_ms.is_none()).map(Millis);
@@ -106,7 +111,8 @@ impl Kind for Tuning {
     }
 }
 
-/// Whether the leader has started a task, so that it needs no input.
+/// Returns whether the leader has already started a task, so that its input need not be built
+/// again.
 fn is_started(view: &View<'_>, task: &str) -> bool {
     view.result(task).is_some() || view.running().any(|name| name == task)
 }

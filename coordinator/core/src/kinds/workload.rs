@@ -1,4 +1,5 @@
-//! Training jobs and replicas as kinds of records. The engine runs their processes.
+//! The record kinds for training jobs and replicas, and helpers shared by all workloads (jobs,
+//! commands and replicas). The leader's engine runs their processes.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use super::publish::{self, Results};
 use super::view::View;
 use super::{options, run};
 
-/// The row of any workload, with further columns.
+/// Builds the list row for any workload, with extra `columns`.
 pub(super) fn row<S>(
     record: &Record<S, JobStatus>,
     columns: impl IntoIterator<Item = (String, Value)>,
@@ -25,47 +26,50 @@ pub(super) fn row<S>(
         columns.insert("model".into(), record.name.as_str().into());
         columns.insert("model_version".into(), version.into());
     }
+
     Row::new(status.phase, &status.reason, status.submitted_ms, status.ended_ms).with(columns)
 }
 
-/// Adds the columns that a job or command has as a run.
+/// Adds the columns that a job or command has as an experiment run.
 pub(super) fn as_run<S>(mut row: Row, record: &Record<S, JobStatus>) -> Row {
     let cost = record.status.cost.total();
     row.columns.extend((cost.priced_ms > 0).then(|| ("cost".into(), cost.paid.into())));
+
     let rules = &record.status.rules;
     let findings = record.status.findings().count();
     row.columns.extend((!rules.is_empty()).then(|| ("findings".into(), findings.into())));
     let states = rules.iter().map(|it| (format!("rule.{}", it.rule), it.state.to_string().into()));
     row.columns.extend(states);
+
     run::tracked(row, record.name.as_str(), &record.status.tracking)
 }
 
-/// The last values of the metrics that the processes of a workload have reported.
+/// Returns the last value of each metric that a workload's processes reported.
 pub fn metrics(status: &JobStatus) -> BTreeMap<String, f64> {
     let mut all = status.metrics.clone();
     all.extend(status.model.iter().flat_map(|model| model.metrics.clone()));
     api::metrics::join(all, &status.not_finite)
 }
 
-/// The image, the program and its arguments, without secrets.
+/// Formats the image, program and arguments, with secrets redacted.
 pub fn program(spec: &CommandSpec) -> String {
     let image = spec.image.iter().map(|image| image.name.as_str());
     let argv = options::without_secrets(&spec.argv);
     image.chain(argv.iter().map(String::as_str)).collect::<Vec<_>>().join(" ")
 }
 
-/// SageMaker's hyperparameters, or else the parameters on the command line.
+/// Returns a command's SageMaker hyperparameters, or else the parameters on its command line.
 pub fn parameters(spec: &CommandSpec) -> BTreeMap<String, String> {
     let written = || options::by_name(&spec.argv).into_iter().map(|(name, it)| (name, it.value));
     spec.hyperparameters.clone().unwrap_or_else(|| written().collect())
 }
 
-/// The columns that follow from what a command runs.
+/// Returns the columns derived from a command's specification.
 pub(super) fn command_columns(spec: &CommandSpec) -> Vec<(String, Value)> {
     let mut columns =
         vec![("program".into(), program(spec).into()), ("ranks".into(), spec.ranks.max().into())];
     for (name, text) in parameters(spec) {
-        // SageMaker's SDK passes texts in quotes.
+        // SageMaker's SDK passes strings in quotes.
         let text = serde_json::from_str::<String>(&text).unwrap_or(text);
         let text = if options::is_secret(&name, &text) { options::HIDDEN } else { &text };
         columns.push((format!("hyperparameters.{name}"), text.into()));
@@ -73,7 +77,7 @@ pub(super) fn command_columns(spec: &CommandSpec) -> Vec<(String, Value)> {
     columns
 }
 
-/// A job of a built-in algorithm.
+/// The record kind for training jobs that use a built-in algorithm.
 #[derive(Debug)]
 pub struct Job;
 
@@ -113,6 +117,7 @@ impl Kind for Job {
         let named = |(name, value)| (format!("hyperparameters.{name}"), serde_json::json!(value));
         let request = spec.requested.as_ref().map(|_| ("request", "training".into()));
         let own = own.into_iter().chain(request).map(|(name, value)| (name.to_owned(), value));
+
         let row = row(record, own.chain(spec.hyperparameters.iter().map(named)));
         as_run(publish::amend(row, spec.outputs(), &record.status), record)
     }
@@ -125,7 +130,7 @@ impl Kind for Job {
     }
 }
 
-/// The processes that serve one model.
+/// The record kind for the processes that serve one model.
 #[derive(Debug)]
 pub struct Replicas;
 

@@ -5,23 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use api::ids::Name;
-use api::records::{KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, Workload};
+use api::records::{KIND_CHECKPOINT, KIND_JOB, KIND_MODEL};
 use api::spec::Spec;
-use serde::de::IgnoredAny;
 
 use super::Leader;
 use crate::archive::job_of;
-use crate::decision::Millis;
 use crate::draft::Draft;
+use crate::names;
 use crate::records::{Archiving, HEAD, Head, KIND_ARCHIVE, Records};
 use crate::transaction::{RecordKey, Write};
-use crate::{kinds, names};
-
-/// How often the archive is searched for records that are too old.
-const EXPIRY_MS: u64 = 1_000;
-/// Archived records are not deleted while Raft has so many of their kind, because their tombstones wait there.
-const EXPIRY_RECORDS_MAX: usize = 25_000;
 
 impl Leader {
     pub(super) fn archive(&mut self, draft: &mut Draft, records: &Records, step: Archiving) {
@@ -69,7 +61,7 @@ impl Leader {
                 draft.write(Write::Evict { key });
             }
             if archived.len() == before {
-                self.ended.retain(|(_, id)| !workloads.contains(id.as_str()));
+                self.retention.workloads_archived(&workloads);
                 return all - before;
             }
         }
@@ -77,39 +69,8 @@ impl Leader {
 
     /// Deletes one workload whose record has been kept for long enough.
     pub(super) fn expire_records(&mut self, draft: &mut Draft, records: &Records) {
-        let now = self.now;
-        let Some(kept) = self.options.retention_ms else { return };
-        // With faults of its own: this can wait.
-        let asked = records.clone();
-        if asked.whole().is_err() {
-            return;
-        }
-        let is_due = |(ended, _): &(u64, Name)| now.since(Millis(*ended)) >= kept;
-        if now >= self.next_expiry && !self.ended.first().is_some_and(is_due) {
-            let kinds = Spec::KINDS.iter().filter(|kind| asked.count(kind) < EXPIRY_RECORDS_MAX);
-            let old = kinds.flat_map(|kind| asked.archived_before(kind, now.since(Millis(kept))));
-            self.ended.extend(old.filter_map(|key| {
-                let (_, found) = asked.read::<Workload<IgnoredAny>>(&key.kind, &key.id).ok()??;
-                Some((found.status.ended_ms?, found.id))
-            }));
-            if !self.ended.first().is_some_and(is_due) {
-                self.next_expiry = now.plus(EXPIRY_MS);
-            }
-        }
-        while self.ended.first().is_some_and(is_due)
-            && let Some((ended, id)) = self.ended.pop_first()
-        {
-            let found = Spec::KINDS.iter().find_map(|kind| {
-                let json = asked.get(kind, id.as_str())?.json;
-                // Its results may still be on their way. Then it is written once more.
-                kinds::named(kind)?.row(&json).ok()?.ended_ms?;
-                serde_json::from_slice::<Workload<Spec>>(&json).ok()
-            });
-            let found = found.filter(|it| !kinds::parent_hooks(it.parent.as_ref()).keeps_command);
-            // It may have been resumed, and have ended again later.
-            if let Some(record) = found.filter(|record| record.status.ended_ms == Some(ended)) {
-                return self.delete_workload(draft, records, &record.into());
-            }
+        if let Some(workload) = self.retention.pop_expired(records, self.now) {
+            self.delete_workload(draft, records, &workload);
         }
     }
 }

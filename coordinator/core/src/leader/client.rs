@@ -143,10 +143,10 @@ impl Leader {
                 if if_idle && self.has_work(&worker) {
                     return Err(Refusal::Conflict(format!("worker `{worker}` is not idle")));
                 }
-                self.drain(draft, records, &worker, deadline)
+                self.workers.drain(draft, records, &worker, deadline, self.now)
             }
-            Command::Undrain { worker } => self.undrain(draft, records, &worker),
-            Command::ForgetWorker { worker } => self.forget_worker(draft, &worker),
+            Command::Undrain { worker } => self.workers.undrain(draft, records, &worker, self.now),
+            Command::ForgetWorker { worker } => self.workers.forget_worker(draft, &worker),
             Command::Log(log) => self.log(draft, records, &origin, log),
             Command::Measure { runs } => self.measure(draft, records, runs),
             Command::Experiment(edit) => self.edit_experiment(draft, records, &origin, edit),
@@ -182,7 +182,7 @@ impl Leader {
     ) -> Result<(Option<ModelFact>, Option<Workload>), Refusal> {
         let model = check(&records.of_project(origin.project()), spec)?;
         let spec = &*spec;
-        self.check_quota(origin.project(), spec, model.as_ref())?;
+        self.scheduler.check_quota(origin.project(), spec, model.as_ref())?;
         let (kind, name) = (spec.kind(), spec.name());
         let (project, caller) = (origin.project(), origin.rights.as_ref());
         rights::check_references(records, project, caller, kind, &|| address::of(spec))?;
@@ -214,7 +214,7 @@ impl Leader {
         records.sound()?;
         match live {
             Some(live) if live.parent == origin.parent && kind == KIND_REPLICAS => {
-                self.check_growth(&live, spec, model.as_ref())?;
+                self.scheduler.check_growth(&live, spec, model.as_ref())?;
                 Ok((model, Some(live)))
             }
             // The runs of one parent may overlap.
@@ -248,13 +248,11 @@ impl Leader {
         if let (Some(live), Spec::Replicas(replicas)) = (live, &spec) {
             return Ok(self.change_replicas(draft, &live, replicas.clone(), model));
         }
-        self.numbers = self.numbers.max(records.applied()) + 1;
         // The id of a workload of release ffd6ef9 is its name, even if that ends with a number.
-        while names::is_used(records, &name.numbered(self.numbers)) {
-            self.numbers += 1;
-        }
+        let is_taken = |number| names::is_used(records, &name.numbered(number));
+        let number = self.leadership.allocate_id_number(records, is_taken);
         let is_claimed = self.owners.claims.take_grant(records, &name);
-        let id = names::new_id(records, &name, self.numbers, is_claimed);
+        let id = names::new_id(records, &name, number, is_claimed);
         names::set_newest(draft, records, &spec, &id);
         let mut status = JobStatus {
             tracking,
@@ -453,7 +451,7 @@ impl Leader {
             }
             record.spec = spec;
         }
-        self.check_quota(job.project(), &record.spec, None)?;
+        self.scheduler.check_quota(job.project(), &record.spec, None)?;
         let status = &mut record.status;
         status.phase = Phase::Queued;
         status.reason = "resumed".into();
@@ -510,7 +508,7 @@ impl Leader {
         let checkpoints = records.list(KIND_CHECKPOINT, &prefix);
         checkpoints.for_each(|(key, _)| draft.delete(key));
         draft.delete(workload.key());
-        self.uncollected.retain(|other| other.id != workload.id);
+        self.retention.cancel_collection(&workload.id);
         draft.effect(Effect::Delete {
             owner: workload.key(),
             workload: workload.id.clone(),

@@ -179,10 +179,10 @@ impl<'a> Cycle<'a> {
         }
         // A quota does not wait for the first in the queue, but gives way to it.
         let has_right = entry.is_guaranteed() && workload.is_preemptible();
-        let backfills = leader.has_quotas();
+        let backfills = leader.scheduler.has_quotas();
         let stay = if backfills { workload.stay(now) } else { Stay::ForGood };
         let stay = (!is_first && !has_right).then_some(stay);
-        let quota = leader.quota(workload.project());
+        let quota = leader.scheduler.quota(workload.project());
         let allowed = self.usage.map_or(u32::MAX, |usage| usage.allowance(workload, quota));
         if available.min(allowed) >= needs
             && let Some(step) = self.start(entry, asks.clone(), stay, allowed)
@@ -222,13 +222,14 @@ impl<'a> Cycle<'a> {
             self.gives = gives;
             return Step::Wait(waits);
         }
-        let promised = &leader.queue_state.promised;
+        let promised = leader.scheduler.promised();
         let has_turn = promised.len() < PROMISED_MAX || promised.contains(&workload.id);
         let searches = self.usage.is_some() && may_preempt && self.searches < SEARCHES_MAX;
         let fits = |name: &Name, room: &Room| self.fits((name, room), asks, stay);
         if searches
-            && claim.has_rights(leader.usage())
-            && let Some(victim) = claim.victim(leader.usage(), holders(), self.soon(), &fits)
+            && claim.has_rights(leader.scheduler.usage())
+            && let Some(victim) =
+                claim.victim(leader.scheduler.usage(), holders(), self.soon(), &fits)
         {
             if has_turn {
                 return Step::Preempt(victim);
@@ -263,7 +264,7 @@ impl<'a> Cycle<'a> {
         let tasks = most.min(allowed).min(free.values().sum()).max(needs);
         let mut gang = place(&free, tasks)?;
         if let Some(size) = workload.prefers() {
-            let quota = self.leader.quota(workload.project());
+            let quota = self.leader.scheduler.quota(workload.project());
             let gpus = self.usage.map_or(u32::MAX, |it| it.gpus_allowed(workload, quota, tasks));
             let size = InstanceSize { gpus: size.gpus.min(gpus), ..size };
             let free = |asks: &Asks| self.free(asks, stay);
@@ -276,7 +277,7 @@ impl<'a> Cycle<'a> {
         room::assign(&mut rooms, &mut gang, &asks);
         let heads = self.heads.iter().filter(|head| head.competes(&rooms, &asks));
         let overtaken = heads.map(|head| head.workload).chain(entry.behind);
-        let gives_way = workload.is_preemptible() && self.leader.has_quotas();
+        let gives_way = workload.is_preemptible() && self.leader.scheduler.has_quotas();
         Some(Step::Start(gang, overtaken.filter(|_| gives_way).map(Workload::digest).collect()))
     }
 
@@ -335,13 +336,14 @@ impl Cycle<'_> {
     /// Why a workload that has no room would have none if others ended, or waits for the check of a host.
     pub(super) fn is_out_of_reach(&mut self, workload: &Workload, now: Millis) -> Option<Waits> {
         let leader = self.leader;
-        let kept_back = leader.kept_back().map(|(worker, failed)| match failed {
+        let kept_back = leader.workers.kept_back().map(|(worker, failed)| match failed {
             None => Waits::shortly(format!("waiting for the check of the host of `{worker}`")),
             Some(why) => Waits::for_slots(format!("waiting for slots: `{worker}` {why}")),
         });
         if self.rooms.is_empty() {
             let text = "no worker is attached".to_owned();
-            let none = Waits { is_recorded: leader.is_past_grace(now), ..Waits::for_slots(text) };
+            let none =
+                Waits { is_recorded: leader.workers.is_past_grace(now), ..Waits::for_slots(text) };
             return Some(kept_back.unwrap_or(none));
         }
         if self.capacity.could_run(leader, workload) {
@@ -367,7 +369,7 @@ impl Cycle<'_> {
         let failed_setup = workload.describe_failed_setup();
         let text = format!("{needed}, {why}{closed}{failed_setup}; other workloads may run first");
         // Right after an election the cluster only looks small.
-        let holds_queue = !leader.is_past_grace(now);
+        let holds_queue = !leader.workers.is_past_grace(now);
         Some(Waits { holds_queue, ..kept_back.unwrap_or_else(|| Waits::for_slots(text)) })
     }
 }

@@ -10,7 +10,7 @@ use super::workers::Worker;
 impl Leader {
     /// What keeps projects off a worker. `None`: it serves all.
     pub(super) fn restriction<'a>(&self, worker: &'a Worker) -> Option<&'a Isolation> {
-        Some(&worker.isolation).filter(|it| self.is_strict && !it.serves_all())
+        Some(&worker.isolation).filter(|it| self.scheduler.is_strict() && !it.serves_all())
     }
 
     pub(super) fn serves(&self, worker: &Worker, workload: &Workload) -> bool {
@@ -20,7 +20,7 @@ impl Leader {
 
     /// Whether projects wait for different workers.
     pub(super) fn has_dedicated(&self) -> bool {
-        self.is_strict && self.workers.values().any(|it| !it.isolation.serves_all())
+        self.scheduler.is_strict() && self.workers.values().any(|it| !it.isolation.serves_all())
     }
 
     /// Such as "; `w1` serves only project `a`", if a workload may not use some worker.
@@ -40,7 +40,7 @@ impl Leader {
     pub(super) fn check_isolation(&self, hello: &WorkerHello) -> Result<(), String> {
         let Isolation { can_confine, project, .. } = &hello.isolation;
         let is_idle = hello.tasks.is_empty() && hello.saving.is_empty();
-        match self.is_strict && is_idle && !can_confine && project.is_none() {
+        match self.scheduler.is_strict() && is_idle && !can_confine && project.is_none() {
             true => Err(format!("this worker {}", hello.isolation.limit())),
             false => Ok(()),
         }

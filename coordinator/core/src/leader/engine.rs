@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::{JobEvent, ModelFact};
-use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder};
+use api::protocol::session::{Assignment, ExitCause, RankOrder};
 use api::records::{self, JobStatus, Phase, Placement, Processes, SetupAttempts};
 use api::resources::GrantedResources;
 use api::spec::Spec;
@@ -19,7 +19,6 @@ use super::gang::{Gang, Verdict};
 use super::index::{Job, Workload};
 use super::room;
 use super::train::saved_at;
-use super::workers::{Stage, Task};
 use crate::decision::{Effect, Millis};
 use crate::draft::Draft;
 use crate::kinds;
@@ -40,7 +39,7 @@ impl Leader {
         let status = &record.status;
         draft.decided(format!("`{}` {}: {}", record.id, status.phase, status.reason));
         let workload = self.put_quietly(draft, record);
-        self.collect_if_over(draft, &workload);
+        self.retention.collect_if_over(draft, &self.workers, &workload);
         workload
     }
 
@@ -88,17 +87,13 @@ impl Leader {
         let workload = Workload::from(record);
         draft.put(workload.key(), &*workload);
         self.charge(draft, &workload);
-        self.usage.replace(self.index.get(&workload.id), &workload);
+        self.scheduler.workload_written(self.index.get(&workload.id), &workload);
         self.index.set(workload.clone());
-        let ended = self.options.retention_ms.and(workload.status.ended_ms);
-        self.ended.extend(ended.map(|ended| (ended, workload.id.clone())));
+        self.retention.workload_written(&workload);
         self.owners.link(workload.key(), workload.parent.as_ref());
-        self.changed.insert(workload.id.clone());
+        self.work_queue.workload_written(workload.id.clone());
         if workload.has_results_to_publish() {
             self.owners.look_at(workload.key());
-        }
-        if !workload.gang().is_empty() {
-            self.starting.insert(workload.id.clone());
         }
         workload
     }
@@ -183,7 +178,7 @@ impl Leader {
         let (name, generation) = (workload.id.clone(), workload.generation().next());
         let reason = workload.begins(&gang);
         let mut record = self.accounted(workload);
-        self.gangs.insert(name.clone(), Gang::new(generation, Some(self.now)));
+        self.gangs.begin_generation(name.clone(), Gang::new(generation, Some(self.now)));
         let status = &mut record.status;
         status.restarts += u64::from(status.generation > Generation(0));
         status.generation = generation;
@@ -206,8 +201,7 @@ impl Leader {
         status.furthest = status.checkpoint.as_ref().map(|fact| fact.step).unwrap_or_default();
         let workload = self.put(draft, record);
         draft.note(&name, generation, None, reason);
-        if let Some(warning) = self.terms.get(workload.project()).and_then(|it| it.warning.clone())
-        {
+        if let Some(warning) = self.scheduler.budget_warning(workload.project()) {
             let text = format!("warning: {warning}");
             draft.publish(&name, JobEvent::Note { generation, rank: None, text, is_warning: true });
         }
@@ -236,22 +230,7 @@ impl Leader {
             .index
             .get(&task.workload)
             .is_some_and(|workload| self.may_decline(workload, worker));
-        let Some(worker) = self.workers.get_mut(worker) else { return };
-        let Some(session) = worker.session else { return };
-        let state = Task::new(Stage::Ordered, assignment.generation(), resources.clone());
-        worker.tasks.insert(task.clone(), state);
-        let assignment = Box::new(assignment);
-        draft.send(
-            session,
-            CoordinatorMessage::Start {
-                task,
-                assignment,
-                resources,
-                tenant: None,
-                secrets: None,
-                may_decline,
-            },
-        );
+        self.workers.start_task(draft, worker, task, resources, assignment, may_decline);
     }
 
     // ---- stopped ----------------------------------------------------------------------------
@@ -308,7 +287,7 @@ impl Leader {
     }
 
     fn advance_stop(&mut self, draft: &mut Draft, records: &Records, workload: &Workload) {
-        let (now, is_saving) = (self.now, self.is_saving(&workload.id));
+        let (now, is_saving) = (self.now, self.workers.is_saving(&workload.id));
         let mut presence = self.presence(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
         // A task that ended while no coordinator was leading had been asked to.
@@ -380,21 +359,10 @@ impl Leader {
     }
 
     fn send_stop(&mut self, draft: &mut Draft, workload: &Workload, order: &RankOrder) {
-        let generation = workload.generation();
         if let Some(gang) = self.gangs.get_mut(&workload.id) {
             gang.is_stop_ordered = true;
         }
-        for (name, worker) in &mut self.workers {
-            let Some(session) = worker.session else { continue };
-            for (task, state) in worker.tasks.iter_mut().filter(|(_, state)| !state.stop_sent) {
-                let is_member = task.workload == workload.id
-                    && (state.generation == generation || workload.place_of(name, task).is_some());
-                if is_member {
-                    state.stop_sent = true;
-                    draft.deliver(session, task, order.clone());
-                }
-            }
-        }
+        self.workers.stop_workload(draft, workload, order);
     }
 
     /// The secret of the current generation is no longer needed.

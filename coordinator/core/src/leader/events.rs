@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use api::records::{Desired, Reference};
 
-use super::Leader;
+use super::owners::Owners;
+use crate::decision::Millis;
 use crate::filter;
 use crate::kinds::team::{self, Project};
 use crate::kinds::trigger::{Event, EventSpec, Trigger, WAITING_MAX, Watching};
@@ -17,21 +18,29 @@ const BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 8 * 7;
 
 /// The triggers by their ids, each with the version of its record. Those that wait for changes have the envelope of
 /// their events.
-pub(super) type Watches = BTreeMap<String, (u64, Option<(Watching, RecordOf<Event>)>)>;
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    triggers: BTreeMap<String, (u64, Option<Watch>)>,
+}
 
-impl Leader {
+/// What a trigger waits for, and the envelope of its events.
+type Watch = (Watching, RecordOf<Event>);
+
+impl Watches {
     /// `is_request`: the writes are what a user has asked for.
     pub(super) fn add_events(
         &mut self,
         records: &Records,
+        owners: &mut Owners,
         writes: &mut Vec<Write>,
         is_request: bool,
+        now: Millis,
     ) {
         if records.count(Trigger::NAME) == 0 {
             return;
         }
-        refresh(&mut self.watches, records);
-        let watches = self.watches.iter().filter_map(|(id, (_, it))| Some((id, it.as_ref()?)));
+        self.refresh(records);
+        let watches = self.triggers.iter().filter_map(|(id, (_, it))| Some((id, it.as_ref()?)));
         let mut events: BTreeMap<&String, (&RecordOf<Event>, Vec<EventSpec>)> = BTreeMap::new();
         for (at, write) in writes.iter().enumerate() {
             let Write::Put { key, json } = write else { continue };
@@ -60,7 +69,7 @@ impl Leader {
         for (trigger, (envelope, found)) in events {
             let put = |spec: EventSpec| {
                 let key = Event::key(trigger, &spec.number);
-                let (id, created_ms) = (key.id.clone(), self.now.0);
+                let (id, created_ms) = (key.id.clone(), now.0);
                 let record = RecordOf::<Event> { id, created_ms, spec, ..envelope.clone() };
                 Write::Put { key, json: serde_json::to_vec(&record).unwrap_or_default() }
             };
@@ -78,26 +87,26 @@ impl Leader {
                 new.push(put(EventSpec { number: Event::LOST.into(), lost, ..Default::default() }));
             }
             for write in new {
-                self.owners.link(write.key().clone(), envelope.parent.as_ref());
+                owners.link(write.key().clone(), envelope.parent.as_ref());
                 writes.push(write);
+            }
+        }
+    }
+
+    /// Reads the triggers that were written since the last time.
+    fn refresh(&mut self, records: &Records) {
+        self.triggers.retain(|id, (version, _)| {
+            records.get_live(Trigger::NAME, id).is_some_and(|found| found.version == *version)
+        });
+        for (key, found) in records.live(Trigger::NAME, "") {
+            if !self.triggers.contains_key(&key.id) {
+                self.triggers.insert(key.id.clone(), (found.version, read(key, &found.json)));
             }
         }
     }
 }
 
-/// Reads the triggers that were written since the last time.
-fn refresh(watches: &mut Watches, records: &Records) {
-    watches.retain(|id, (version, _)| {
-        records.get_live(Trigger::NAME, id).is_some_and(|found| found.version == *version)
-    });
-    for (key, found) in records.live(Trigger::NAME, "") {
-        if !watches.contains_key(&key.id) {
-            watches.insert(key.id.clone(), (found.version, read(key, &found.json)));
-        }
-    }
-}
-
-fn read(key: &RecordKey, json: &[u8]) -> Option<(Watching, RecordOf<Event>)> {
+fn read(key: &RecordKey, json: &[u8]) -> Option<Watch> {
     let trigger: RecordOf<Trigger> = serde_json::from_slice(json).ok()?;
     let watching = Watching::of(&trigger).filter(|_| trigger.desired == Desired::Running)?;
     let parent = Some(Reference { kind: key.kind.clone(), id: key.id.clone() });

@@ -91,7 +91,7 @@ impl Leader {
         let has_room = cycle.rooms.values().any(|room| room.fits(asks) > 0);
         // While some may start and have no room, more workers would help.
         if self.allowance(endpoint) < if has_room { missing } else { 1 } {
-            (Cause::Quota, over_quota(endpoint, self.quota(endpoint.project())))
+            (Cause::Quota, over_quota(endpoint, self.scheduler.quota(endpoint.project())))
         } else if has_room {
             (Cause::Soon, "its replicas start one after another".into())
         } else {
@@ -103,16 +103,16 @@ impl Leader {
     }
 
     fn shares(&self, waiting: &[Waiting]) -> Vec<Share> {
-        let usage = self.usage();
+        let usage = self.scheduler.usage();
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
-        let known = self.terms.keys().map(String::as_str).chain(usage.projects());
+        let known = self.scheduler.projects_with_terms().chain(usage.projects());
         counts.extend(known.map(|project| (project, 0)));
         waiting.iter().for_each(|it| *counts.entry(&it.project).or_default() += 1);
         let share = |(project, waiting): (&str, u32)| {
             let used = usage.sum(project, |_| true);
             Share {
                 project: project.to_owned(),
-                quota: self.quota(project),
+                quota: self.scheduler.quota(project),
                 cpus: used.cores(),
                 gpus: used.gpus,
                 running: usage.running(project),

@@ -117,7 +117,8 @@ impl Leader {
         let away = self.away(job, now);
         let gang = self.gangs.get(&job.id)?;
         let still = |place: &&Placement| {
-            let is_there = self.task(&job, place).is_some() || Some(&place.worker) == away.as_ref();
+            let is_there =
+                self.workers.task(&job, place).is_some() || Some(&place.worker) == away.as_ref();
             let has_reported = gang.ends.iter().any(|end| end.rank == place.rank);
             is_there && !has_reported && Some(place.rank) != without
         };

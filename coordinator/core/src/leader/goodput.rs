@@ -113,7 +113,7 @@ impl Leader {
         let (name, status) = (&record.id, &mut record.status);
         // A longer history of an earlier release keeps its length.
         let kept = status.history.len().max(REPLICAS_HISTORY_MAX);
-        let mut moments = self.moments.remove(name).unwrap_or_default();
+        let mut moments = self.gangs.take_deferred_moments(name);
         let before = self.index.get(name).map(|workload| (workload.phase(), workload.generation()));
         if before != Some((status.phase, status.generation)) {
             let (time_ms, generation, phase) = (self.now.0, status.generation, status.phase);

@@ -68,7 +68,12 @@ impl Leader {
             }
             let (id, sum) = ledger.open.entry((day, account.clone())).or_insert_with(|| {
                 ledger.entries += 1;
-                let id = format!("{day}/{}-{}-{}", self.since.0, self.node, ledger.entries);
+                let id = format!(
+                    "{day}/{}-{}-{}",
+                    self.leadership.since().0,
+                    self.leadership.node(),
+                    ledger.entries
+                );
                 (id, Used::default())
             });
             sum.add(&used);
@@ -119,7 +124,8 @@ impl Leader {
             let since = match kinds::hooks(&parent.kind).activity {
                 Some(Activity::Requests) => {
                     let demands = self.owners.memory(&parent.into()).demands.get(&workload.name);
-                    let used = demands.map_or(self.since, |it| it.used.max(self.since));
+                    let used = demands
+                        .map_or(self.leadership.since(), |it| it.used.max(self.leadership.since()));
                     began.map(|began| began.max(used.0))
                 }
                 Some(Activity::IdleSince(metric)) => {

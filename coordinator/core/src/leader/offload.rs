@@ -128,8 +128,8 @@ impl Leader {
             (tasks, Reverse(worker.resources.memory))
         });
         // Workers need a moment to find a new leader.
-        let is_early =
-            self.workers.is_empty() && self.now.since(self.since) < self.options.lease_ms;
+        let is_early = self.workers.is_empty()
+            && self.now.since(self.leadership.since()) < self.options.lease_ms;
         match best.and_then(|worker| Some((worker.session?, worker.host.clone()))) {
             Some((session, host)) => Place::Worker(session, host),
             None if is_early => Place::Later,

@@ -127,7 +127,7 @@ impl Leader {
         if self.is_equal_to_all(endpoint.priority()) {
             return false;
         }
-        let (usage, quota) = (self.usage(), self.quota(endpoint.project()));
+        let (usage, quota) = (self.scheduler.usage(), self.scheduler.quota(endpoint.project()));
         let (rooms, asks) = (self.rooms_soon(), endpoint.asks());
         let fits = |_: &Name, room: &Room| room.fits(asks);
         if room::total(&rooms, &fits) > 0 && usage.allowance(endpoint, quota) > 0 {
@@ -159,7 +159,7 @@ impl Leader {
             let excluded = &claim.workload.asks().excluded;
             let places = job.gang().iter().filter(|place| !excluded.contains(&place.worker));
             let mut workers = places.filter_map(|it| self.workers.get(&it.worker));
-            let is_any = hosts.is_any() && !self.is_strict && excluded.is_empty();
+            let is_any = hosts.is_any() && !self.scheduler.is_strict() && excluded.is_empty();
             (is_any
                 || workers.any(|it| hosts.allows(&it.resources) && self.serves(it, claim.workload)))
                 && match job.project() == project {

@@ -2,7 +2,6 @@
 //!
 //! Nothing is decided here: see `train.rs` and `replicas.rs`.
 
-use api::ids::Name;
 use api::protocol::session::ExitCause;
 use api::records::Placement;
 use api::units::Span;
@@ -10,10 +9,9 @@ use api::units::Span;
 use super::Leader;
 use super::gang::Gang;
 use super::index::Workload;
-use super::workers::Task;
 use crate::decision::Millis;
 
-/// What a workload waits for while [`Leader::is_saving`].
+/// What a workload waits for while `WorkerRegistry::is_saving`.
 pub(super) const SAVING: &str = "its workers to store what its processes have left";
 
 /// Where the ranks of a current gang are.
@@ -54,11 +52,6 @@ pub(super) fn ended_unseen() -> ExitCause {
 }
 
 impl Leader {
-    /// The task of a place of the current gang, if its worker has it.
-    pub(super) fn task(&self, workload: &Workload, place: &Placement) -> Option<&Task> {
-        self.workers.get(&place.worker)?.tasks.get(&workload.task(place))
-    }
-
     /// Where the ranks of the current gang are. Ranks known to have ended are left out.
     pub(super) fn presence(&self, workload: &Workload, now: Millis) -> Presence {
         let mut found = Presence::default();
@@ -66,7 +59,7 @@ impl Leader {
         let gang = self.gangs.get(&workload.id);
         let mine = gang.filter(|gang| workload.starts_tasks() && gang.is_mine());
         for place in workload.gang() {
-            if self.has_ended(workload, place.rank) {
+            if self.gangs.has_ended(workload, place.rank) {
                 continue;
             }
             // A process of a former generation is not started again, unless the order was lost.
@@ -78,7 +71,7 @@ impl Leader {
                 Some(worker) if worker.is_lost => {
                     found.lost.push(lost("the worker is gone".into()));
                 }
-                Some(_) if self.task(workload, place).is_some() => {
+                Some(_) if self.workers.task(workload, place).is_some() => {
                     found.present.push(place.clone());
                 }
                 Some(worker) if may_be_unstarted && worker.session.is_some() => {
@@ -86,7 +79,7 @@ impl Leader {
                 }
                 Some(_) if may_be_unstarted => found.away.push(place.clone()),
                 Some(_) => found.missing.push(place.clone()),
-                None if self.is_past_grace(now) => {
+                None if self.workers.is_past_grace(now) => {
                     let grace = Span::millis(self.options.grace_ms);
                     let text = format!("the worker did not connect to the new leader for {grace}");
                     found.lost.push(lost(text));
@@ -99,26 +92,21 @@ impl Leader {
 
     /// The present rank that has come least far towards running.
     pub(super) fn slowest(&self, workload: &Workload, presence: &Presence) -> Option<Placement> {
-        let stage = |place: &&Placement| self.task(workload, place).map(|task| task.stage);
+        let stage = |place: &&Placement| self.workers.task(workload, place).map(|task| task.stage);
         presence.present.iter().min_by_key(stage).cloned()
-    }
-
-    /// Whether a worker still stores a checkpoint or files of a process that has ended.
-    pub(super) fn is_saving(&self, workload: &Name) -> bool {
-        self.workers.values().any(|worker| worker.is_saving(workload))
     }
 
     /// What is left of a generation that is over, in words.
     pub(super) fn left_over(&self, workload: &Workload, now: Millis) -> Option<String> {
-        if self.is_saving(&workload.id) {
+        if self.workers.is_saving(&workload.id) {
             return Some(SAVING.into());
         }
         workload.gang().iter().find_map(|place| {
             let worker = &place.worker;
-            if self.task(workload, place).is_some() {
+            if self.workers.task(workload, place).is_some() {
                 return Some(format!("rank {} on `{worker}` to end", place.rank.0));
             }
-            let is_away = !self.workers.contains_key(worker) && !self.is_past_grace(now);
+            let is_away = !self.workers.contains(worker) && !self.workers.is_past_grace(now);
             is_away.then(|| format!("`{worker}` to connect to the new leader"))
         })
     }

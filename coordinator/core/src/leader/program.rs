@@ -65,8 +65,9 @@ impl Leader {
         }
         let (now, generation) = (self.now, job.generation());
         let late = self.slowest(&job, presence);
-        let late =
-            late.filter(|it| self.task(&job, it).is_some_and(|task| task.stage < Stage::Listening));
+        let late = late.filter(|it| {
+            self.workers.task(&job, it).is_some_and(|task| task.stage < Stage::Listening)
+        });
         let Some(gang) = self.gangs.get_mut(&job.id) else { return false };
         let is_long = gang.placed_at.is_some_and(|placed| now.since(placed) >= LONG_START_MS);
         if let Some(late) = late.filter(|_| is_long && !gang.is_wait_told) {
@@ -151,7 +152,7 @@ impl Leader {
             return false;
         }
         let was_asked = gang.stopped.is_some() || gang.is_preempted || gang.is_stop_ordered;
-        let waits = |place| self.task(&job, place).is_some_and(|task| !task.has_peers);
+        let waits = |place| self.workers.task(&job, place).is_some_and(|task| !task.has_peers);
         let is_missed = !presence.unstarted.is_empty() || !presence.away.is_empty();
         match (was_asked, is_missed || presence.present.iter().any(waits)) {
             (true, false) => return false,

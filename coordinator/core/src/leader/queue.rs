@@ -9,9 +9,7 @@
 
 use std::cell::OnceCell;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::Name;
 use api::queue::Cause;
 use api::records::KIND_REPLICAS;
 
@@ -25,19 +23,6 @@ use crate::decision::Millis;
 
 /// Shapes of tasks whose room is remembered. A queue has few.
 const SHAPES_MAX: usize = 32;
-
-/// What the leader remembers about the queue. A new leader finds it out again.
-#[derive(Debug, Default)]
-pub(super) struct QueueState {
-    /// Workloads for which others were preempted. Otherwise those could take their room back.
-    pub(super) promised: BTreeSet<Name>,
-    /// The workload of each project that was first in the queue and found no room.
-    pub(super) first: BTreeMap<String, Name>,
-    /// Projects whose queued workloads all wait for their quota or budget.
-    pub(super) barred: BTreeSet<String>,
-    /// Since the last tick, no cycle has got to the end of the queue. Each stops at its first change.
-    pub(super) is_unfinished: bool,
-}
 
 /// What the project of a queued workload allows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +60,10 @@ impl Entry<'_> {
     pub(super) fn bar(&self, leader: &Leader) -> (Cause, String) {
         match self.standing {
             Standing::OverBudget(why) => (Cause::Budget, format!("waits for the budget: {why}")),
-            _ => (Cause::Quota, over_quota(self.workload, leader.quota(self.workload.project()))),
+            _ => (
+                Cause::Quota,
+                over_quota(self.workload, leader.scheduler.quota(self.workload.project())),
+            ),
         }
     }
 }
@@ -123,7 +111,7 @@ impl Leader {
         let mut firsts = self.index.queues().filter_map(|(_, mut queue)| queue.next());
         let is_plain = firsts.next().is_none_or(|first| self.is_equal_to_all(first.priority()))
             && firsts.next().is_none();
-        (!is_plain).then(|| self.usage())
+        (!is_plain).then(|| self.scheduler.usage())
     }
 
     /// The first `most` workloads of each project, in their order.
@@ -141,7 +129,7 @@ impl Leader {
         });
         for (project, queue) in self.index.queues() {
             let start = entries.len();
-            let held = self.terms.get(project).and_then(|terms| terms.held.as_deref());
+            let held = self.scheduler.budget_hold(project);
             entries.extend(queue.take(most).map(|workload| {
                 // It has not run since it was submitted or resumed.
                 let is_new = workload.status.elapsed_ms == workload.status.elapsed_at_resume_ms
@@ -160,14 +148,14 @@ impl Leader {
             }
         }
         let is_promised =
-            |entry: &Entry<'_>| self.queue_state.promised.contains(&entry.workload.id);
+            |entry: &Entry<'_>| self.scheduler.promised().contains(&entry.workload.id);
         if most < usize::MAX
             && entries.iter().filter(|entry| is_promised(entry)).count()
-                < self.queue_state.promised.len()
+                < self.scheduler.promised().len()
         {
             return self.ordered_queue(usage, capacity, usize::MAX, now);
         }
-        if usage.is_some() || !self.queue_state.promised.is_empty() {
+        if usage.is_some() || !self.scheduler.promised().is_empty() {
             entries.sort_by_cached_key(|entry| {
                 let Entry { workload, share, .. } = entry;
                 let class = (!is_promised(entry), !entry.is_guaranteed());
@@ -186,7 +174,7 @@ impl Leader {
         size: Amount,
         mut could_start: impl FnMut(&Workload) -> bool,
     ) {
-        let quota = self.quota(project);
+        let quota = self.scheduler.quota(project);
         let weight = quota.weight.map_or(1, |weight| u64::from(weight.get()));
         // Of what cannot be preempted; of the entries so far that fit into the quota; of all that may start.
         let mut fixed = usage.sum(project, |class| !class.is_preemptible);
@@ -210,7 +198,7 @@ impl Leader {
                 0 => (borrowed.cpus, size.cpus),
                 _ => (borrowed.gpus, size.gpus),
             };
-            if first.is_some() || !self.queue_state.first.contains_key(project) {
+            if first.is_some() || !self.scheduler.has_turn(project) {
                 // It only grows, so that the project's own order stays. 0 is for the project whose turn it is.
                 share = share.max((1.0 + part as f64 / all as f64 / weight as f64 * 1e12) as u64);
             }

@@ -22,7 +22,7 @@ use crate::kinds::model::{Files, ModelSpec};
 use crate::kinds::team::Project;
 use crate::kinds::{self, Action, AnyKind, Applied, KINDS, Kind, View};
 use crate::names;
-use crate::records::{Records, SOME};
+use crate::records::Records;
 use crate::rights;
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX};
 
@@ -35,8 +35,6 @@ const TAGS_BYTES_MAX: usize = 512 << 10;
 const CASCADE_BYTES: usize = TRANSACTION_BYTES_MAX / 16;
 /// Time after which a record is looked at again if its plan could not be carried out.
 const RETRY_MS: u64 = 1_000;
-/// Pause between two portions of archived children that are deleted, so that other decisions get their turn.
-const PORTION_MS: u64 = 100;
 
 type Reply = Result<RecordKey, Refusal>;
 
@@ -221,7 +219,7 @@ impl Leader {
         key: RecordKey,
         desired: Desired,
     ) -> Reply {
-        self.is_settled = false;
+        self.scheduler.request_cycle();
         if Spec::KINDS.contains(&key.kind.as_str()) {
             let workload = self.find(records, &key.kind, &format!("@{}", key.id))?;
             let is_over = workload.phase().is_terminal() && !workload.has_results_to_publish();
@@ -242,7 +240,8 @@ impl Leader {
     }
 
     pub(super) fn view<'a>(&'a self, records: &'a Records, key: &RecordKey) -> View<'a> {
-        let mut view = View::new(records, self.owners.memory(key), self.since, self.now);
+        let mut view =
+            View::new(records, self.owners.memory(key), self.leadership.since(), self.now);
         view.store = &self.options.store_uri;
         view
     }
@@ -268,13 +267,12 @@ impl Leader {
         let asked = records.clone();
         let own = asked.of_project(origin.project());
         if record.desired == Desired::Deleted {
-            // The pause begins after the portion, however long that has taken.
-            let next = *self.next_portion.get_or_insert(self.now.plus(PORTION_MS));
+            let next = self.retention.schedule_deletion_batch(self.now);
             if self.now < next && !is_changed {
                 return self.owners.retry(&key, Default::default(), next);
             }
             let archived = own.archived_children(&key);
-            self.next_portion = (archived.len() < SOME).then_some(next);
+            self.retention.deletion_batch_started(archived.len());
             for child in archived {
                 self.owners.link(child, origin.parent.as_ref());
             }

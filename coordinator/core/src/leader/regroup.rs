@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Name, Rank, Secret};
-use api::protocol::session::{ExitCause, RankOrder, Regroup};
+use api::protocol::session::{ExitCause, Regroup};
 use api::queue::Cause;
 use api::records::{Failure, Phase, Placement, StartedAs, Wait};
 use api::units::Span;
@@ -100,7 +100,7 @@ impl Leader {
         for place in job.gang() {
             if !gone.contains(&place.rank)
                 && !gang.is_leaving(place.rank)
-                && let Some(task) = self.task(&job, place).filter(|task| !task.kill_sent)
+                && let Some(task) = self.workers.task(&job, place).filter(|task| !task.kill_sent)
             {
                 members.holders += usize::from(task.holds_state);
                 let started_as = StartedAs { generation: job.generation(), rank: place.rank };
@@ -114,7 +114,7 @@ impl Leader {
     /// A worker of the gang that has not connected to this leader yet: its ranks may be alive.
     pub(super) fn away(&self, job: Job<'_>, now: Millis) -> Option<Name> {
         let is_away = |place: &&Placement| {
-            !self.workers.contains_key(&place.worker) && !self.is_past_grace(now)
+            !self.workers.contains(&place.worker) && !self.workers.is_past_grace(now)
         };
         job.gang().iter().find(is_away).map(|place| place.worker.clone())
     }
@@ -167,7 +167,9 @@ impl Leader {
         }
         if job.status.stop_asked {
             // Only those that hold a state are needed to save it.
-            members.retain(|place| self.task(&job, place).is_some_and(|task| task.holds_state));
+            members.retain(|place| {
+                self.workers.task(&job, place).is_some_and(|task| task.holds_state)
+            });
         }
         let (min, max) = (job.tasks().0 as usize, job.tasks().1 as usize);
         let mut free = self.free_for(job);
@@ -280,7 +282,7 @@ impl Leader {
         if job.phase() == Phase::Running && !matches!(why, Why::Reshape(_)) {
             self.count_broken(&mut record.status, &name);
         }
-        let former = self.gangs.insert(name.clone(), next);
+        let former = self.gangs.begin_generation(name.clone(), next);
         let status = &mut record.status;
         if let Why::Failed(failure) = &why {
             status.add_failure(failure);
@@ -331,38 +333,16 @@ impl Leader {
         place: &Placement,
         reason: &str,
     ) {
-        let (generation, task) = (job.generation(), job.task(place));
-        let Some(worker) = self.workers.get_mut(&place.worker) else { return };
-        let Some(state) = worker.tasks.get_mut(&task) else { return };
-        let Some(session) = worker.session else { return };
-        state.joins(generation);
-        let order = RankOrder::Regroup(Box::new(Regroup {
-            generation,
+        let order = Regroup {
+            generation: job.generation(),
             rank: place.rank,
             world_size: job.gang().len() as u32,
             restore: job.status.checkpoint.clone(),
             secret: Secret::new(""),
             elapsed: Span::millis(budget_used(&job.status)),
             reason: reason.to_owned(),
-        }));
-        draft.deliver(session, &task, order);
-    }
-
-    /// Asks the running ranks to pause, once per session. True when all have paused.
-    fn pause(&mut self, draft: &mut Draft, job: Job<'_>, reason: &str) -> bool {
-        let mut all = true;
-        for place in job.gang() {
-            let task = job.task(place);
-            let Some(worker) = self.workers.get_mut(&place.worker) else { return false };
-            let Some(state) = worker.tasks.get_mut(&task) else { return false };
-            all &= state.is_paused;
-            if let Some(session) = worker.session.filter(|_| !state.is_paused && !state.pause_sent)
-            {
-                state.pause_sent = true;
-                draft.deliver(session, &task, RankOrder::Pause { reason: reason.to_owned() });
-            }
-        }
-        all
+        };
+        self.workers.regroup_task(draft, &place.worker, &job.task(place), order);
     }
 
     /// Asks the ranks of a job that is preempted to save its state and end. True if they were asked. Ranks that pause
@@ -370,7 +350,7 @@ impl Leader {
     fn make_room(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
         let Some(why) = job.status.preempted.clone() else { return false };
         let is_paused =
-            job.gang().iter().any(|it| self.task(&job, it).is_some_and(|t| t.is_paused));
+            job.gang().iter().any(|it| self.workers.task(&job, it).is_some_and(|t| t.is_paused));
         let gang = self.gangs.get_mut(&job.id).filter(|gang| gang.pausing.is_none() && !is_paused);
         let Some(gang) = gang else { return false };
         gang.is_preempted = true;
@@ -409,9 +389,9 @@ impl Leader {
             return false;
         }
         let replacing = gang.replacing.filter(|_| leaving.is_none());
-        let given = self.gives.get(&name).map_or(0, |given| *given as usize);
+        let given = self.scheduler.ranks_to_release(&name);
         let Members { places: mut members, holders } = self.members(job, replacing);
-        let how = leaving.map(|worker| self.how_it_leaves(&worker));
+        let how = leaving.map(|worker| self.workers.how_it_leaves(&worker));
         if let Some(how) = how.as_ref().filter(|_| holders == 0) {
             // New ranks could not get the state from anyone.
             let why = format!("{how}, and no other rank holds the state");
@@ -441,7 +421,8 @@ impl Leader {
         if draft.has_writes() {
             return true;
         }
-        let is_paused = |place: &Placement| self.task(&job, place).is_some_and(|t| t.is_paused);
+        let is_paused =
+            |place: &Placement| self.workers.task(&job, place).is_some_and(|t| t.is_paused);
         let all_paused = job.gang().iter().all(is_paused);
         if let Some(gang) = self.gangs.get_mut(&name).filter(|_| all_paused) {
             // A former leader paused them; only it knew why.
@@ -478,7 +459,7 @@ impl Leader {
         };
         let Some(gang) = self.gangs.get_mut(&name) else { return false };
         let reason = gang.pausing.get_or_insert(text).clone();
-        if !self.pause(draft, job, &reason) {
+        if !self.workers.pause_ranks(draft, job, &reason) {
             return false;
         }
         // If a spare has ended meanwhile, too few are left: they form a group once more to save their state.

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 
 use api::ids::{Name, Rank};
 use api::protocol::events::ModelFact;
-use api::protocol::session::RankOrder;
 use api::queue::Cause;
 use api::records::{Failure, Phase, Placement, ReplicasSpec, SetupAttempts, StartedAs, Wait};
 use api::spec::Spec;
@@ -138,14 +137,18 @@ impl Leader {
         // Orders to stop that were lost with a session. A worker that leaves stops its replicas itself.
         for place in &presence.present {
             if self.gangs.get(&endpoint.id).is_some_and(|gang| gang.is_leaving(place.rank))
-                && self.task(endpoint, place).is_some_and(|task| !task.stop_sent && !task.kill_sent)
+                && self
+                    .workers
+                    .task(endpoint, place)
+                    .is_some_and(|task| !task.stop_sent && !task.kill_sent)
                 && self.workers.get(&place.worker).is_some_and(|worker| !worker.is_leaving)
             {
                 self.retire_replica(draft, endpoint, place.rank);
             }
         }
         let address = |place: &Placement| {
-            let task = self.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
+            let task =
+                self.workers.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
             Some((place.rank, task.address?))
         };
         let mut ready: BTreeMap<Rank, SocketAddr> =
@@ -154,7 +157,7 @@ impl Leader {
         let unknown = presence
             .away
             .iter()
-            .filter(|it| self.options.reconciles && !self.workers.contains_key(&it.worker));
+            .filter(|it| self.options.reconciles && !self.workers.contains(&it.worker));
         ready.extend(unknown.filter_map(|it| endpoint.status.replicas.get_key_value(&it.rank)));
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
             gang.ready_since.retain(|rank, _| ready.contains_key(rank));
@@ -265,7 +268,7 @@ impl Leader {
                 is_current: spec.is_for(place),
                 // No replica is given up for one that this leader has not heard of.
                 is_ready: endpoint.status.replicas.contains_key(&place.rank)
-                    && self.task(endpoint, place).is_some(),
+                    && self.workers.task(endpoint, place).is_some(),
             })
             .collect();
         let is_settled = seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
@@ -273,7 +276,7 @@ impl Leader {
         let replaced = old.filter(|_| !gang.has_retired && seen.iter().any(|seen| seen.is_current));
         match next(&seen, spec.replicas() as usize) {
             // Above the quota, each new replica replaces exactly one: an update neither grows nor shrinks the endpoint.
-            Next::Start if replaced.is_some() && self.exceeds_quota(endpoint) => {
+            Next::Start if replaced.is_some() && self.scheduler.exceeds_quota(endpoint) => {
                 if let Some(old) = replaced.filter(|_| is_settled) {
                     self.retire_replica(draft, endpoint, old.rank);
                 }
@@ -296,7 +299,7 @@ impl Leader {
                     }),
                     None if is_short && self.preempt_for_replica(draft, endpoint) => {}
                     None if is_settled && !is_allowed && seen.iter().all(|it| it.is_current) => {
-                        let reason = over_quota(endpoint, self.quota(endpoint.project()));
+                        let reason = over_quota(endpoint, self.scheduler.quota(endpoint.project()));
                         let reason = format!("a new replica {reason}");
                         if endpoint.status.reason != reason {
                             self.change(draft, endpoint, |status| status.reason = reason);
@@ -387,7 +390,11 @@ impl Leader {
         spec.mark(&mut place);
         place.gpus = gpus_on(&place.worker, &self.rooms(), endpoint, spec);
         if endpoint.gang().iter().all(|other| spec.is_for(other)) {
-            let allowed = self.usage().gpus_allowed(endpoint, self.quota(endpoint.project()), 1);
+            let allowed = self.scheduler.usage().gpus_allowed(
+                endpoint,
+                self.scheduler.quota(endpoint.project()),
+                1,
+            );
             place.gpus.truncate(allowed.max(endpoint.asks().gpus) as usize);
         }
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
@@ -410,14 +417,9 @@ impl Leader {
     fn retire_replica(&mut self, draft: &mut Draft, endpoint: &Workload, rank: Rank) {
         let Some(place) = endpoint.gang().iter().find(|place| place.rank == rank) else { return };
         let task = endpoint.task(place);
-        if let Some(worker) = self.workers.get_mut(&place.worker)
-            && let Some(session) = worker.session
-            && let Some(state) = worker.tasks.get_mut(&task)
-        {
-            state.stop_sent = true;
-            let reason = "its endpoint no longer needs it".to_owned();
+        let reason = "its endpoint no longer needs it";
+        if self.workers.stop_task(draft, &place.worker, &task, reason) {
             draft.because(format!("{task} is asked to stop: {reason}"));
-            draft.deliver(session, &task, RankOrder::stop(reason));
             if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
                 gang.mark_leaving(rank, &place.worker);
                 gang.has_retired = true;

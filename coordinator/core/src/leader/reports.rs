@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::protocol::events::{CheckpointFact, JobEvent, ModelFact};
-use api::protocol::session::{CoordinatorMessage, RankLine, RankReport, TaskEvent, WorkerMessage};
+use api::protocol::session::{RankLine, RankReport, TaskEvent, WorkerMessage};
 use api::records::{CheckpointRecord, KIND_CHECKPOINT, Phase};
 use api::spec::Spec;
 use api::spec::command::PROGRAM_FINGERPRINT;
@@ -17,7 +17,6 @@ use super::Leader;
 use super::gang::FailureReport;
 use super::index::Workload;
 use super::retain::surplus_checkpoints;
-use super::workers::{Stage, Task};
 use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::records::Records;
@@ -58,7 +57,7 @@ impl Leader {
             WorkerMessage::Leaving { cause, scope, .. } => {
                 self.leaving(draft, worker, scope, &cause);
             }
-            WorkerMessage::Staying => self.staying(draft, worker),
+            WorkerMessage::Staying => self.workers.staying(draft, worker),
             WorkerMessage::Checked { request, failed } => {
                 return self.checked(draft, worker, request, &failed);
             }
@@ -86,10 +85,7 @@ impl Leader {
         let now = self.now;
         let (generation, report) = match event {
             TaskEvent::Exited { cause, saving, setup } => {
-                let state = self.workers.get_mut(worker).and_then(|host| {
-                    host.saving.extend(saving.then(|| (task.clone(), now)));
-                    host.tasks.remove(task)
-                });
+                let state = self.workers.task_exited(worker, task, saving, now);
                 if let Some(kind) = setup {
                     self.setup_failed(draft, worker, task, kind, &cause);
                 }
@@ -97,9 +93,7 @@ impl Leader {
                 return true;
             }
             TaskEvent::Saved { fact } => {
-                if let Some(host) = self.workers.get_mut(worker) {
-                    host.saving.remove(task);
-                }
+                self.workers.task_saved(worker, task);
                 if let Some((command, fact)) = self.index.get(&task.workload).cloned().zip(fact) {
                     self.checkpoint(draft, records, &command, Rank(0), fact);
                 }
@@ -109,7 +103,7 @@ impl Leader {
                 if is_set_up {
                     self.setup_succeeded(draft, worker, task);
                 }
-                self.reached(worker, task, Stage::Started);
+                self.workers.task_started(worker, task);
                 // A command runs from now on, and may end before the next tick.
                 let workload = self.index.get(&task.workload);
                 return workload.is_some_and(|it| matches!(it.spec, Spec::Command(_)));
@@ -192,7 +186,7 @@ impl Leader {
             return;
         }
         let Some(rank) = self.rank_of(worker, task) else {
-            self.kill_unknown(draft, worker, task);
+            self.workers.kill_unknown(draft, worker, task);
             return draft.because(format!("ignored a report of {task}, which is no current task"));
         };
         // Only ranks are told of later generations.
@@ -216,9 +210,7 @@ impl Leader {
                 }
                 // A process keeps the state that it holds, whatever it was ordered to join since.
                 RankReport::Running { .. } => {
-                    let worker = self.workers.get_mut(worker);
-                    let task = worker.and_then(|worker| worker.tasks.get_mut(task));
-                    task.into_iter().for_each(|task| task.holds_state = true);
+                    self.workers.task_holds_state(worker, task);
                     return;
                 }
                 _ => {
@@ -229,26 +221,6 @@ impl Leader {
             }
         }
         self.fact(draft, records, &sender, report);
-    }
-
-    /// Notes how far a task has come.
-    fn reached(&mut self, worker: &Name, task: &TaskId, stage: Stage) -> Option<&mut Task> {
-        let state = self.workers.get_mut(worker)?.tasks.get_mut(task)?;
-        state.stage = state.stage.max(stage);
-        Some(state)
-    }
-
-    /// Kills a task that is not on its worker's list, in case it exists after all. Those on the list are
-    /// killed when they are not needed.
-    fn kill_unknown(&self, draft: &mut Draft, worker: &Name, task: &TaskId) {
-        let Some(host) = self.workers.get(worker) else { return };
-        if let Some(session) = host.session
-            && !host.tasks.contains_key(task)
-            && !host.saving.contains_key(task)
-        {
-            let (task, reason) = (task.clone(), "it is not needed".to_owned());
-            draft.send(session, CoordinatorMessage::Kill { task, reason });
-        }
     }
 
     fn fact(
@@ -273,17 +245,9 @@ impl Leader {
                 {
                     self.become_ranks(draft, command);
                 }
-                if let Some(state) = self.reached(worker, task, Stage::Listening) {
-                    state.address = Some(address);
-                    state.fingerprint = Some(fingerprint);
-                }
+                self.workers.task_listening(worker, task, address, fingerprint);
             }
-            RankReport::Running { step } => {
-                if let Some(state) = self.reached(worker, task, Stage::Running) {
-                    state.holds_state = true;
-                    state.step = Some(step);
-                }
-            }
+            RankReport::Running { step } => self.workers.task_running(worker, task, step),
             RankReport::Data { channels } => {
                 if let Some(job) = workload.as_ref().filter(|job| job.status.data != channels) {
                     self.change(draft, job, |status| status.data = channels);
@@ -301,14 +265,10 @@ impl Leader {
                     });
                 }
             }
-            RankReport::Paused { .. } => {
-                if let Some(state) = self.reached(worker, task, Stage::Ordered) {
-                    state.is_paused = true;
-                }
-            }
+            RankReport::Paused { .. } => self.workers.task_paused(worker, task),
             RankReport::Broken { step, message, blames } => {
-                if let Some(state) = self.reached(worker, task, Stage::Ordered) {
-                    state.holds_state |= step.is_some();
+                if step.is_some() {
+                    self.workers.task_holds_state(worker, task);
                 }
                 if let Some(gang) = self.gangs.get_mut(&task.workload) {
                     let report = FailureReport {

@@ -276,7 +276,7 @@ impl Leader {
         let taking = self.workers.iter().filter(|(_, worker)| worker.takes_tasks());
         let filled = taking.map(|(name, worker)| {
             let mut room = self.room_of(worker);
-            self.usage.fill(name, &mut room);
+            self.scheduler.usage().fill(name, &mut room);
             (name.clone(), room)
         });
         filled.collect()
@@ -297,7 +297,8 @@ impl Leader {
     /// Whether [`Self::rooms_soon`] can have a free slot. This takes much less time than they do.
     pub(super) fn may_have_room_soon(&self) -> bool {
         self.workers.iter().any(|(name, worker)| {
-            worker.resources.endpoint_slots > 0 || self.usage.tasks_on(name) < worker.slots as usize
+            worker.resources.endpoint_slots > 0
+                || self.scheduler.usage().tasks_on(name) < worker.slots as usize
         })
     }
 

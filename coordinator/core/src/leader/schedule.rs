@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
 use api::queue::Cause;
-use api::records::{Phase, Placement, Wait};
+use api::records::{Placement, Wait};
 
 use super::Leader;
 use super::cycle::{Cycle, Step};
 use super::index::Workload;
 use super::preempt::Victim;
 use super::room;
+use super::scheduler::{CycleOutcome, CycleScope};
 use crate::decision::Millis;
 use crate::draft::Draft;
 
@@ -42,14 +43,9 @@ enum Change {
 #[derive(Default)]
 struct Found {
     change: Option<(Workload, Change)>,
-    /// Those that are first in the queue for their hosts.
-    heads: Vec<Workload>,
     /// Those that wait for the tasks of their former generation.
     clearing: Vec<Name>,
-    /// Those whose room is gone, although others were preempted for it.
-    disappointed: Vec<Name>,
-    gives: BTreeMap<Name, u32>,
-    barred: BTreeSet<String>,
+    outcome: CycleOutcome,
 }
 
 impl Leader {
@@ -58,49 +54,42 @@ impl Leader {
     ///
     /// Between ticks, only the front of the queue is looked at: there may be thousands behind.
     pub(super) fn schedule(&mut self, draft: &mut Draft) {
-        let (now, whole) = (self.now, std::mem::take(&mut self.queue_state.is_unfinished));
-        if self.is_settled && !whole {
+        let Some(scope) = self.scheduler.begin_cycle(&self.index) else { return };
+        let now = self.now;
+        let whole = scope == CycleScope::WholeQueue;
+        let has_queued = self.index.queue().next().is_some();
+
+        if whole || has_queued {
+            let starting = self.unstarted().map(|(workload, _)| workload.id.clone()).collect();
+            self.scheduler.reset_starting(starting);
+        }
+        if !has_queued {
             return;
         }
-        self.gives.clear();
-        if whole || self.index.queue().next().is_some() {
-            self.starting = self.unstarted().map(|(workload, _)| workload.id.clone()).collect();
-        }
-        let is_queued =
-            |id: &Name| self.index.get(id).is_some_and(|it| it.phase() == Phase::Queued);
-        self.queue_state.promised.retain(is_queued);
-        self.queue_state.first.retain(|_, id| is_queued(id));
-        if self.index.queue().next().is_none() {
-            return self.queue_state.barred.clear();
-        }
+
         let found = self.look(draft, now, if whole { usize::MAX } else { FRONT });
-        self.gives = found.gives;
-        let queue_state = &mut self.queue_state;
-        queue_state.promised.retain(|id| !found.disappointed.contains(id));
-        queue_state
-            .first
-            .extend(found.heads.iter().map(|it| (it.project().to_owned(), it.id.clone())));
-        match whole {
-            true => queue_state.barred = found.barred,
-            false => queue_state.barred.retain(|project| found.barred.contains(project)),
-        }
+        self.scheduler.finish_cycle(scope, found.outcome);
         for id in &found.clearing {
             if let Some(gang) = self.gangs.get_mut(id) {
                 gang.clearing_since.get_or_insert(now);
             }
         }
+
         let Some((workload, change)) = found.change else {
-            self.is_settled = true;
+            self.scheduler.settle();
             return;
         };
-        self.queue_state.is_unfinished = whole && !self.is_deferred(&change);
+        if whole && !self.is_deferred(&change) {
+            self.scheduler.continue_full_cycle();
+        }
+
         match change {
             Change::Begin(mut gang, overtook) => {
                 self.lease_addresses(&workload, &mut gang);
                 self.begin(draft, &workload, gang, overtook);
             }
             Change::Preempt(victim) => {
-                self.queue_state.promised.insert(workload.id.clone());
+                self.scheduler.promise_room(workload.id.clone());
                 self.preempt(draft, victim);
             }
             Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar),
@@ -143,8 +132,8 @@ impl Leader {
                     }
                 }
             };
-            if change.is_none() && lacks_room && self.queue_state.promised.contains(&workload.id) {
-                found.disappointed.push(workload.id.clone());
+            if change.is_none() && lacks_room && self.scheduler.promised().contains(&workload.id) {
+                found.outcome.disappointed.push(workload.id.clone());
             }
             let give_up = || {
                 (lacks_room && self.has_waited_enough(workload, now)).then(|| {
@@ -165,20 +154,16 @@ impl Leader {
                 break;
             }
         }
-        if !self.terms.is_empty() {
+        if self.scheduler.projects_with_terms().next().is_some() {
             let barred = queue.iter().filter(|entry| entry.is_barred());
             let mut barred: BTreeSet<&str> = barred.map(|entry| entry.workload.project()).collect();
             for entry in queue.iter().filter(|entry| !entry.is_barred()) {
                 barred.remove(entry.workload.project());
             }
-            found.barred = barred.into_iter().map(str::to_owned).collect();
+            found.outcome.barred = barred.into_iter().map(str::to_owned).collect();
         }
-        found.heads = cycle.heads.iter().map(|head| head.workload.clone()).collect();
-        Found { gives: cycle.gives, ..found }
-    }
-
-    /// Whether the time that a new leader gives workers to connect is over.
-    pub(super) fn is_past_grace(&self, now: Millis) -> bool {
-        now >= self.grace.0
+        found.outcome.heads = cycle.heads.iter().map(|head| head.workload.clone()).collect();
+        found.outcome.gives = cycle.gives;
+        found
     }
 }

@@ -13,7 +13,7 @@ use api::spec::Spec;
 
 use super::Leader;
 use super::asks::Asks;
-use super::cordon::{HostFailure, SetupKey};
+use super::cordon::SetupKey;
 use super::engine::leave_gang;
 use super::index::Workload;
 use super::shared_folder::{allow_missing_folder, is_missing_folder};
@@ -45,7 +45,7 @@ impl Relocation {
 }
 
 impl Workload {
-    fn setup_key(&self) -> SetupKey {
+    pub(super) fn setup_key(&self) -> SetupKey {
         let needs = match &self.spec {
             Spec::Job(job) => format!(
                 "{:?}",
@@ -138,59 +138,13 @@ impl Leader {
             return;
         }
 
-        let key = workload.setup_key();
-        let others = self.workers.iter().filter(|(name, _)| *name != worker);
-        let works_elsewhere = others
-            .flat_map(|(_, other)| other.tasks.values())
-            .any(|other| other.completed_setup == Some(key));
-        let failure = HostFailure {
-            workload: workload.id.clone(),
-            key,
-            reason: error_message(cause),
-            works_elsewhere,
-        };
-
-        let Some(host) = self.workers.get_mut(worker) else { return };
-        host.health.cordon.failed(failure);
-        self.impose_cordons(draft);
+        self.workers.record_setup_failure(draft, worker, workload, error_message(cause), self.now);
     }
 
     /// A task is set up. That clears its host, and counts against those on which the same setup has failed.
     pub(super) fn setup_succeeded(&mut self, draft: &mut Draft, worker: &Name, task: &TaskId) {
         let Some(workload) = self.index.get(&task.workload) else { return };
-        let state = self.workers.get_mut(worker).and_then(|host| host.tasks.get_mut(task));
-        let Some(state) = state.filter(|state| state.completed_setup.is_none()) else { return };
-        let key = *state.completed_setup.insert(workload.setup_key());
-
-        for (name, host) in &mut self.workers {
-            let cordon = &mut host.health.cordon;
-            if name == worker {
-                cordon.succeeded();
-            } else {
-                cordon.succeeded_elsewhere(key);
-            }
-        }
-        self.impose_cordons(draft);
-    }
-
-    /// Cordons the hosts that keep failing, but at most half of all: data that only one host has must not stop the cluster.
-    fn impose_cordons(&mut self, draft: &mut Draft) {
-        let present = || self.workers.values().filter(|worker| !worker.is_lost);
-        let limit = present().count().div_ceil(2);
-        let mut cordoned =
-            present().filter(|worker| worker.health.cordon.reason().is_some()).count();
-        for (name, worker) in &mut self.workers {
-            if cordoned < limit
-                && let Some(reason) = worker.health.cordon.impose_if_due(self.now)
-            {
-                draft.because(format!("worker `{name}` is {reason}"));
-                cordoned += 1;
-            }
-        }
-    }
-
-    pub(super) fn has_cordons(&self) -> bool {
-        self.workers.values().any(|worker| worker.health.cordon.reason().is_some())
+        self.workers.record_setup_success(draft, worker, task, workload, self.now);
     }
 
     /// Decides whether the failure of a generation only moves the workload. `None`: no setup has failed, or no worker is left.
@@ -213,9 +167,7 @@ impl Leader {
         let failure = first?;
 
         let Some(attempts) = self.next_attempt(workload, attempts) else {
-            for worker in self.workers.values_mut() {
-                worker.health.cordon.forget(&workload.id);
-            }
+            self.workers.forget_setup_failures(&workload.id);
             return None;
         };
         let next = if attempts.failed.contains_key(&failure.worker) {
@@ -257,7 +209,7 @@ impl Leader {
     fn next_attempt(&self, workload: &Workload, attempts: SetupAttempts) -> Option<SetupAttempts> {
         let has_workers_left =
             self.fits_without(workload, attempts.excluded_workers(), is_available_or_cordoned)
-                || self.awaits_workers();
+                || self.workers.awaits_workers(self.now);
         if has_workers_left && attempts.failed.len() < WORKERS_TRIED_MAX {
             return Some(attempts);
         }
@@ -312,18 +264,21 @@ impl Leader {
             self.fits_without(workload, workload.status.setup.excluded_workers(), is_usable)
         };
         if workload.needs_place()
-            && self.has_cordons()
+            && self.workers.has_cordons()
             && !fits(is_available)
             && fits(is_available_or_cordoned)
         {
-            self.suspend_cordons(draft, workload);
+            let has_opened_hosts = self.workers.suspend_cordons(draft, workload);
+            if has_opened_hosts {
+                self.scheduler.request_cycle();
+            }
         }
 
         if workload.status.setup == SetupAttempts::default() {
             return;
         }
         let is_listening = |place: &Placement| {
-            self.task(workload, place).is_some_and(|task| task.stage >= Stage::Listening)
+            self.workers.task(workload, place).is_some_and(|task| task.stage >= Stage::Listening)
         };
         let is_steady =
             workload.phase() == Phase::Running && workload.gang().iter().all(is_listening);
@@ -356,19 +311,6 @@ impl Leader {
             let mut record = self.accounted(workload);
             record.status.setup = attempts;
             self.put_quietly(draft, record);
-        }
-    }
-
-    /// Opens the cordoned workers that the workload has not tried: its data may be only there, and a mistake should not wait.
-    fn suspend_cordons(&mut self, draft: &mut Draft, workload: &Workload) {
-        for (name, worker) in &mut self.workers {
-            if !workload.status.setup.failed.contains_key(name) && worker.health.cordon.suspend() {
-                draft.because(format!(
-                    "worker `{name}` is probed early: `{}` has no other host left",
-                    workload.id
-                ));
-                self.is_settled = false;
-            }
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use api::protocol::legacy_text::is_missing_folder_reason;
 use api::protocol::session::SetupFailure;
 use api::records::SetupAttempts;
 use api::spec::Spec;
@@ -13,11 +14,8 @@ use super::Leader;
 use super::asks::Asks;
 use super::index::Workload;
 
-/// The start of the reason that `worker/src/setup.rs` gives.
-const MISSING_FOLDER_PREFIX: &str = "the working folder ";
-
 pub(super) fn is_missing_folder(kind: SetupFailure, reason: &str) -> bool {
-    kind == SetupFailure::Declined && reason.starts_with(MISSING_FOLDER_PREFIX)
+    kind == SetupFailure::Declined && is_missing_folder_reason(reason)
 }
 
 /// Lets the hosts without the folder run the command. Returns `None` if no such host has declined it.

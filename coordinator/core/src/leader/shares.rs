@@ -8,46 +8,15 @@ use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
-use api::protocol::events::ModelFact;
 use api::queue::{Queueing, Quota};
-use api::records::{JobStatus, Phase, Placement, Record};
+use api::records::{Phase, Placement};
 use api::spec::Spec;
-use serde_json::Value;
 
 use super::Leader;
 use super::index::Workload;
-use super::usage::Usage;
-use crate::decision::Refusal;
-use crate::kinds::Kind;
-use crate::kinds::team::Project;
-use crate::records::Records;
-use crate::text::count;
 
 /// Processors are counted in thousandths, so that sums are exact.
 const CORE: u64 = 1_000;
-
-/// What the record of a project means for its workloads.
-#[derive(Clone, Debug)]
-pub(super) struct Terms {
-    pub(super) quota: Quota,
-    /// Why its budget lets no new work start.
-    pub(super) held: Option<String>,
-    /// What is said about its budget when work starts.
-    pub(super) warning: Option<String>,
-}
-
-/// The terms of the projects that have some.
-pub(super) fn terms(records: &Records) -> BTreeMap<String, Terms> {
-    let all = records.live(Project::NAME, "").filter_map(|(key, found)| {
-        let record: Value = serde_json::from_slice(&found.json).ok()?;
-        let quota = serde_json::from_value(record["spec"]["queue"].clone()).unwrap_or_default();
-        let held = record["status"]["held"].as_str().map(str::to_owned);
-        let warning = record["status"]["warning"].as_str().map(str::to_owned);
-        Some((key.id.clone(), Terms { quota, held, warning }))
-    });
-    let says = |it: &Terms| !it.quota.is_empty() || it.held.is_some() || it.warning.is_some();
-    all.filter(|(_, terms)| says(terms)).collect()
-}
 
 /// Processors and GPUs, as they count for a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -115,7 +84,7 @@ impl Amount {
 }
 
 impl Workload {
-    fn queueing(&self) -> Option<&Queueing> {
+    pub(super) fn queueing(&self) -> Option<&Queueing> {
         match &self.spec {
             Spec::Job(spec) => Some(&spec.queue),
             Spec::Replicas(_) => None,
@@ -209,23 +178,9 @@ pub(super) fn over_quota(workload: &Workload, quota: Quota) -> String {
 }
 
 impl Leader {
-    pub(super) fn quota(&self, project: &str) -> Quota {
-        self.terms.get(project).map(|terms| terms.quota).unwrap_or_default()
-    }
-
     /// Whether a workload of this priority can neither preempt nor exceed a quota, whatever runs.
     pub(super) fn is_equal_to_all(&self, priority: i32) -> bool {
-        priority <= 0 && !self.index.has_yielding() && !self.has_quotas()
-    }
-
-    /// Whether an administrator has divided the cluster. Until then nothing overtakes on the same hosts, so that nothing is
-    /// preempted unless users set priorities.
-    pub(super) fn has_quotas(&self) -> bool {
-        self.terms.values().any(|terms| !terms.quota.is_empty())
-    }
-
-    pub(super) fn usage(&self) -> &Usage {
-        &self.usage
+        priority <= 0 && !self.index.has_yielding() && !self.scheduler.has_quotas()
     }
 
     /// All that run, project by project.
@@ -236,7 +191,7 @@ impl Leader {
             projects.entry(workload.project()).or_default().push(holder);
         }
         for (project, holders) in &mut projects {
-            let (quota, mut used) = (self.quota(project), Amount::default());
+            let (quota, mut used) = (self.scheduler.quota(project), Amount::default());
             if quota.cpus.or(quota.gpus).is_none() {
                 continue;
             }
@@ -255,7 +210,7 @@ impl Leader {
 
     /// How many more tasks the quota allows a workload that runs. The spares of others count: they may become ranks.
     pub(super) fn allowance(&self, workload: &Workload) -> u32 {
-        let quota = self.quota(workload.project());
+        let quota = self.scheduler.quota(workload.project());
         if quota.is_empty() || quota.borrows() && workload.is_preemptible() {
             return u32::MAX;
         }
@@ -265,83 +220,7 @@ impl Leader {
         let spares = others.filter_map(|other| {
             Some(other.each().times(self.gangs.get(&other.id)?.spares.len() as u32))
         });
-        let used = self.usage().limited(workload, quota).unwrap_or_default();
+        let used = self.scheduler.usage().limited(workload, quota).unwrap_or_default();
         workload.each().fits(quota, spares.fold(used, Add::add))
     }
-
-    /// Whether the quota is a limit for a workload that runs, and its project uses more than that.
-    pub(super) fn exceeds_quota(&self, workload: &Workload) -> bool {
-        let quota = self.quota(workload.project());
-        let used = || self.usage().limited(workload, quota);
-        !quota.is_empty() && used().is_some_and(|used| used.fits(quota, Amount::default()) == 0)
-    }
-
-    /// Refuses larger replicas for an endpoint if they would exceed the quota: they replace the others without asking it.
-    pub(super) fn check_growth(
-        &self,
-        live: &Workload,
-        spec: &Spec,
-        model: Option<&ModelFact>,
-    ) -> Result<(), Refusal> {
-        let (project, new) = (live.project(), planned(spec, model));
-        let (quota, more) = (self.quota(project), new.each() - live.each());
-        // A failed update may always return.
-        let returns =
-            matches!(spec, Spec::Replicas(it) if live.gang().iter().any(|place| it.is_for(place)));
-        let Some(used) = self.usage().limited(live, quota).filter(|_| !returns) else {
-            return Ok(());
-        };
-        let replicas = new.tasks().1.min(live.gang().len() as u32);
-        let fit = new.each().fits(quota, used - live.uses());
-        if fit >= replicas || more.fits(quota, Amount::of(quota)) > 0 {
-            return Ok(());
-        }
-        Err(Refusal::Invalid(format!(
-            "`{}` has {}, but the quota of project `{project}` has room for {fit} of the new size: ask for fewer or smaller \
-             ones, or ask an administrator for a larger quota",
-            live.name,
-            count(replicas, "replica")
-        )))
-    }
-
-    /// Refuses a workload that the quota could never guarantee: it might wait for ever. `model`: what it serves.
-    pub(super) fn check_quota(
-        &self,
-        project: &str,
-        spec: &Spec,
-        model: Option<&ModelFact>,
-    ) -> Result<(), Refusal> {
-        let (quota, name) = (self.quota(project), spec.name());
-        if quota.is_empty() {
-            return Ok(());
-        }
-        let workload = planned(spec, model);
-        let (needs, priority) = (workload.needs(), workload.priority());
-        let has_priority = workload.queueing().is_some();
-        let (found, limit, flag) = match quota {
-            Quota { gpus: Some(gpus), .. } if needs.gpus > u64::from(gpus) => {
-                let found = format!("needs {}", count(needs.gpus, "GPU"));
-                (found, format!("a quota of {gpus}"), "gpus")
-            }
-            Quota { cpus: Some(cpus), .. } if needs.cpus > Amount::of(quota).cpus => {
-                let found = format!("needs {}", count(needs.cores(), "processor"));
-                (found, format!("a quota of {cpus}"), "cpus")
-            }
-            Quota { priority_max: Some(most), .. } if has_priority && priority > most => {
-                let found = format!("has priority {priority}");
-                (found, format!("a highest priority of {most}"), "priority-max")
-            }
-            _ => return Ok(()),
-        };
-        Err(Refusal::Invalid(format!(
-            "`{name}` {found}, but project `{project}` has {limit}: ask for less, or ask an administrator for \
-             `cluster project set {project} --{flag} N`"
-        )))
-    }
-}
-
-/// The workload that a specification would give.
-fn planned(spec: &Spec, model: Option<&ModelFact>) -> Workload {
-    let (name, status) = (spec.name(), JobStatus { model: model.cloned(), ..JobStatus::default() });
-    Workload::from(Record::of(name.clone(), name.clone(), spec.clone(), status))
 }

@@ -16,7 +16,7 @@ use super::index::Job;
 use super::regroup::lowest_free;
 use super::room;
 use super::starting::other_fingerprint;
-use super::workers::{Stage, Worker};
+use super::workers::Worker;
 use crate::draft::Draft;
 use crate::text::clip;
 
@@ -118,10 +118,7 @@ impl Leader {
         task: &TaskId,
         fingerprint: String,
     ) {
-        if let Some(state) = self.workers.get_mut(worker).and_then(|w| w.tasks.get_mut(task)) {
-            state.fingerprint = Some(fingerprint.clone());
-            state.stage = state.stage.max(Stage::Started);
-        }
+        self.workers.spare_ready(worker, task, fingerprint.clone());
         let Some(workload) = self.index.get(&task.workload).cloned() else { return };
         let Some(job) = workload.job() else { return };
         let is_strict = job.is_strict();
@@ -170,8 +167,7 @@ impl Leader {
     /// Whether workloads wait for slots: then running gangs take no more. A workload that could not run even if
     /// all slots except those of endpoints were free does not count, nor one that waits for a quota or a budget.
     pub(super) fn has_queue(&self) -> bool {
-        let open =
-            self.index.queues().filter(|(project, _)| !self.queue_state.barred.contains(*project));
+        let open = self.index.queues().filter(|(project, _)| !self.scheduler.is_barred(project));
         open.flat_map(|(_, queue)| queue)
             .any(|workload| workload.tasks().0 <= self.fit_beside_endpoints(workload.asks()))
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use api::fingerprint::{Change, change};
 use api::ids::{Generation, Name, Step};
-use api::protocol::session::{ExitCause, RankOrder};
+use api::protocol::session::ExitCause;
 use api::records::{Phase, Placement};
 
 use super::Leader;
@@ -29,7 +29,7 @@ impl Leader {
         }
         // Peers of another generation do not count: the order to join this one was lost.
         let has_peers = |place: &Placement| {
-            let task = self.task(&job, place);
+            let task = self.workers.task(&job, place);
             task.is_some_and(|task| task.has_peers && task.generation == job.generation())
         };
         let all_known = presence.missing.is_empty() && presence.lost.is_empty();
@@ -68,7 +68,7 @@ impl Leader {
         {
             return;
         }
-        let tasks = presence.present.iter().map(|place| self.task(&job, place));
+        let tasks = presence.present.iter().map(|place| self.workers.task(&job, place));
         let Some(ranks) = tasks.collect::<Option<Vec<&Task>>>() else { return };
         if ranks.iter().all(|rank| rank.stage == Stage::Running) {
             let step = ranks.iter().filter_map(|rank| rank.step).max();
@@ -109,7 +109,7 @@ impl Leader {
                 if let Some(note) = note {
                     draft.note(&job.id, job.generation(), None, note);
                 }
-                self.send_peers(draft, job, presence, &addresses);
+                self.workers.send_peers(draft, job, &presence.present, &addresses);
             }
         }
     }
@@ -130,7 +130,7 @@ impl Leader {
     fn repeat_regroup(&mut self, draft: &mut Draft, job: Job<'_>) {
         for place in job.gang().iter().filter(|place| place.started_as.is_some()) {
             let has_session = self.workers.get(&place.worker).is_some_and(|w| w.session.is_some());
-            let task = self.task(&job, place).filter(|_| has_session);
+            let task = self.workers.task(&job, place).filter(|_| has_session);
             if task.is_some_and(|task| task.generation != job.generation()) {
                 self.order_regroup(draft, job, place, &job.status.reason);
             }
@@ -148,7 +148,7 @@ impl Leader {
             return false;
         }
         let hangs = |place: &&Placement| {
-            let task = self.task(&job, place).filter(|_| place.started_as.is_some());
+            let task = self.workers.task(&job, place).filter(|_| place.started_as.is_some());
             task.is_some_and(|task| task.stage < Stage::Listening && task.holds_state)
         };
         let Some(place) = presence.present.iter().find(hangs) else { return false };
@@ -165,28 +165,6 @@ impl Leader {
         if gang.excluded.exclude(worker) {
             let text = format!("`{worker}` is no longer used for this job: {why}");
             draft.note(job, gang.generation, None, text);
-        }
-    }
-
-    /// Sends the addresses of all ranks to those that lack them.
-    fn send_peers(
-        &mut self,
-        draft: &mut Draft,
-        job: Job<'_>,
-        presence: &Presence,
-        addresses: &[SocketAddr],
-    ) {
-        for place in &presence.present {
-            let task = job.task(place);
-            if let Some(worker) = self.workers.get_mut(&place.worker)
-                && let Some(session) = worker.session
-                && let Some(state) = worker.tasks.get_mut(&task)
-                && !state.has_peers
-            {
-                state.has_peers = true;
-                let (generation, addresses) = (job.generation(), addresses.to_vec());
-                draft.deliver(session, &task, RankOrder::Peers { generation, addresses });
-            }
         }
     }
 

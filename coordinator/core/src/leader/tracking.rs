@@ -250,13 +250,11 @@ impl Leader {
         title: &str,
     ) -> Result<RecordOf<Experiments>, Refusal> {
         self.check_room(records, KIND_EXPERIMENT)?;
-        self.numbers = self.numbers.max(records.applied()) + 1;
         // An earlier leader may have used several numbers for one transaction.
-        while records.get(KIND_EXPERIMENT, &self.numbers.to_string()).is_some() {
-            self.numbers += 1;
-        }
+        let is_taken = |number: u64| records.get(KIND_EXPERIMENT, &number.to_string()).is_some();
+        let number = self.leadership.allocate_id_number(records, is_taken);
         let (owner, project) = (origin.owner.clone(), origin.project.clone());
-        Ok(Record { owner, project, ..experiment::new(self.numbers, title, self.now) })
+        Ok(Record { owner, project, ..experiment::new(number, title, self.now) })
     }
 
     /// Whether a workload can join the experiment with this title. Returns its id, if it exists.

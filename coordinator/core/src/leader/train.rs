@@ -94,7 +94,7 @@ impl Leader {
         }
         // If a worker has no session and the other ranks have lost its ranks, too, then it is not only out of
         // the leader's reach: the end of its lease is not waited for.
-        let is_cut = |name: &&Name| self.workers.get(*name).is_some_and(|w| w.session.is_none());
+        let is_cut = |name: &&Name| self.workers.get(name).is_some_and(|w| w.session.is_none());
         let blamed = match job.is_program() && gang.has_waiting() {
             // PyTorch does not say which peer it has lost.
             true => job.gang().iter().map(|place| place.rank).collect(),
@@ -146,7 +146,7 @@ impl Leader {
                 if !is_broken && (!is_starting || leaving.is_none()) {
                     return false;
                 }
-                let why = leaving.map(|worker| self.how_it_leaves(&worker));
+                let why = leaving.map(|worker| self.workers.how_it_leaves(&worker));
                 let why = why.or_else(|| job.status.preempted.clone()).unwrap_or_default();
                 if !was_stopped && self.regroup_job(draft, job, Why::Broken(why)) {
                     return true;
@@ -202,7 +202,7 @@ impl Leader {
 
     /// Whether a living task of the job's gang holds a state, also if its worker is leaving.
     pub(super) fn holds_state(&self, job: Job<'_>) -> bool {
-        let tasks = job.gang().iter().filter_map(|place| self.task(&job, place));
+        let tasks = job.gang().iter().filter_map(|place| self.workers.task(&job, place));
         tasks.into_iter().any(|task| task.holds_state && !task.kill_sent)
     }
 
@@ -323,7 +323,7 @@ impl Leader {
         }
         // What its workers still store may be the progress that it lacks.
         let ends = !is_retryable || failures > allowed || job.status.stop_asked;
-        if ends && self.is_saving(&job.id) {
+        if ends && self.workers.is_saving(&job.id) {
             return draft.waits(&job.id, &format!("{what}; waiting for {SAVING}"));
         }
         let (phase, mut reason) = if let Some(reason) = &job.status.fails_with {
@@ -409,7 +409,7 @@ impl Leader {
     pub(super) fn has_held(&self, job: Job<'_>, rank: Rank) -> bool {
         let mut ends = self.gangs.get(&job.id).into_iter().flat_map(|gang| &gang.ends);
         let place = job.gang().iter().find(|place| place.rank == rank);
-        let task = place.and_then(|place| self.task(&job, place));
+        let task = place.and_then(|place| self.workers.task(&job, place));
         ends.any(|end| end.rank == rank && end.held_state)
             || task.is_some_and(|task| task.holds_state)
     }

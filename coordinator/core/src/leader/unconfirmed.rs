@@ -15,8 +15,7 @@ use crate::draft::Draft;
 impl Leader {
     /// The recorded replicas on workers that have not connected to this leader.
     pub(super) fn unconfirmed_replicas(&self, workload: &Workload) -> BTreeSet<Rank> {
-        let unseen =
-            workload.gang().iter().filter(|place| !self.workers.contains_key(&place.worker));
+        let unseen = workload.gang().iter().filter(|place| !self.workers.contains(&place.worker));
         unseen
             .map(|place| place.rank)
             .filter(|rank| workload.status.replicas.contains_key(rank))
@@ -26,7 +25,7 @@ impl Leader {
     /// Marks the unconfirmed replicas of the next inherited workload. All are marked before an endpoint is reconciled.
     pub(super) fn mark_unconfirmed(&mut self, draft: &mut Draft) {
         while !draft.has_writes()
-            && let Some(id) = self.inherited_replicas.pop()
+            && let Some(id) = self.work_queue.pop_inherited_replicas()
         {
             let Some(workload) = self.index.get(&id).cloned() else { continue };
             let unconfirmed = self.unconfirmed_replicas(&workload);

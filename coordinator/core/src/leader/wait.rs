@@ -122,7 +122,7 @@ impl Leader {
     /// Whether a queued workload has waited for as long as it may. It does not end before the workers had time
     /// to connect to a new leader.
     pub(super) fn has_waited_enough(&self, workload: &Workload, now: Millis) -> bool {
-        workload.has_reached(Limit::Queued, now) && self.is_past_grace(now)
+        workload.has_reached(Limit::Queued, now) && self.workers.is_past_grace(now)
     }
 
     /// Ends a queued workload that has waited for as long as it may. `bar`: why its project has not let it start.

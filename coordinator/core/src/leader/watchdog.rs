@@ -367,7 +367,7 @@ impl Leader {
                 let reason = format!("training hangs because of this rank: {text}");
                 let cause = ExitCause::Killed { reason: reason.clone() };
                 gang.exited(place.rank, &place.worker, cause, now);
-                self.rank_failed(&place.worker, name, &reason);
+                self.workers.rank_failed(&place.worker, name, &reason, self.now);
             }
             // All ranks reconnect. If that does not help, the job makes no progress and fails.
             None => {

@@ -1,5 +1,5 @@
-//! SageMaker's jobs up to the release 2e51e9c. Their commands had only the request. The record `resource/command/ID` had their
-//! tags, and said whether their results were published.
+//! Migrates SageMaker jobs from releases up to 2e51e9c. Their commands stored only the request. A
+//! separate `resource/command/ID` record held their tags and whether their results were published.
 
 use api::records::{Phase, Workload};
 use api::spec::command::CommandSpec;
@@ -11,23 +11,25 @@ use crate::leader::wait::used_ms;
 use crate::records::Records;
 use crate::transaction::{RecordKey, Write};
 
-/// The kind of these records.
+/// The kind of the legacy resource records.
 const RESOURCE: &str = "resource";
 
-/// Gives a command what its request and its resource say.
+/// Fills in a command from its request and its legacy resource record.
 pub(super) fn command(
     records: &Records,
     key: &RecordKey,
     json: &[u8],
 ) -> serde_json::Result<Vec<Write>> {
-    // Every new leader comes here with every command.
+    // Every new leader runs this for every command, so avoid parsing if possible.
     if !str::from_utf8(json).is_ok_and(|json| json.contains(r#""request":"#)) {
         return Ok(Vec::new());
     }
+
     let former: Workload<CommandSpec> = serde_json::from_slice(json)?;
     let CommandSpec { tags, limits, outputs, request, .. } = &former.spec;
     let is_former = tags.is_empty() && limits.is_empty() && outputs.is_empty();
     let Some(request) = request.clone().filter(|_| is_former) else { return Ok(Vec::new()) };
+
     let mut record = Workload { spec: former.spec.clone().with_request(request), ..former.clone() };
     let resource = RecordKey::new(RESOURCE, key.to_string());
     let found = records.get_live(&resource.kind, &resource.id);
@@ -37,25 +39,28 @@ pub(super) fn command(
         Some(found) => former.spec.clone().with_request(found["request"].clone()).tags,
         None => record.spec.tags.clone(),
     });
+
     let (spec, status) = (&record.spec, &mut record.status);
     if let Some(end) = status.ended_ms {
         let mut limits = spec.limits.iter().filter(|_| status.phase == Phase::Stopped);
         let reached =
             limits.find(|(limit, span)| used_ms(**limit, status, Millis(end)) >= span.as_millis());
         status.exceeded = reached.map(|(limit, _)| *limit);
+
         let published = found.as_ref().map(|found| &found["state"]["published"]);
-        // A job that was resumed has ended again since.
+        // If the end times differ, the job was resumed after that publication.
         if let Some(published) = published.filter(|published| published["ended_ms"] == end) {
             conclude(status, published["error"].as_str().map(str::to_owned), Millis(end));
         }
     }
+
     if record == former {
         return Ok(Vec::new());
     }
     Ok(vec![Write::Put { key: key.clone(), json: serde_json::to_vec(&record)? }])
 }
 
-/// Deletes the resource when its command has everything.
+/// Deletes the legacy resource record once its command has been migrated.
 pub(super) fn resource(_: &Records, key: &RecordKey, _: &[u8]) -> serde_json::Result<Vec<Write>> {
     Ok(vec![Write::Delete { key: key.clone() }])
 }
@@ -71,7 +76,8 @@ mod tests {
     use crate::migrate::migrate;
     use crate::transaction::Transaction;
 
-    /// A job with a limit of 5 s that has run for 6 s, with what its resource says about its results.
+    /// Migrates a job that has a 5 s limit and ran for 6 s. `published` is the publication state in
+    /// its resource record.
     fn migrated(phase: Phase, published: Option<Value>) -> Workload<CommandSpec> {
         let request = json!({
             "TrainingJobName": "A", "OutputDataConfig": { "S3OutputPath": "s3://b/" },
@@ -80,6 +86,7 @@ mod tests {
         let spec = json!({ "name": "a", "argv": ["x"], "ranks": 1, "request": request });
         let ended_ms = phase.is_terminal().then_some(7_000);
         let status = JobStatus { phase, started_ms: Some(1_000), ended_ms, ..JobStatus::default() };
+
         let put = |kind: &str, id: &str, record: Value| Write::Put {
             key: RecordKey::new(kind, id),
             json: record.to_string().into_bytes(),
@@ -94,9 +101,11 @@ mod tests {
             )
         });
         let writes = [put("command", "a", command)].into_iter().chain(resource).collect();
+
         let mut records = Records::default();
         records.apply(1, &Transaction { writes, ..Transaction::default() });
         let (_, records) = migrate(&records).expect("readable");
+
         assert_eq!(migrate(&records).expect("readable").0, [], "the next leader has nothing to do");
         assert_eq!(records.count(RESOURCE), 0);
         records.read("command", "a").expect("readable").expect("there").1
@@ -117,6 +126,7 @@ mod tests {
         ] {
             let tag = if published.is_some() { "added" } else { "first" };
             let Workload { spec, status, tags, .. } = migrated(phase, published);
+
             assert_eq!((status.phase, is_unpublished(&spec.outputs, &status)), expected);
             assert_eq!(status.exceeded, (phase == Phase::Stopped).then_some(Limit::SinceStart));
             assert_eq!(spec.outputs[0].uri, "s3://b/A/output/model.tar.gz");

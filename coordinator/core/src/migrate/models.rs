@@ -1,4 +1,5 @@
-//! The models and endpoint configurations that SageMaker's API kept in records of its own.
+//! Migrates the models and endpoint configurations that earlier releases' SageMaker frontend kept
+//! in its own `resource` records.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ struct Resource {
     state: Value,
 }
 
-/// The name, the tags and the rest of a record.
+/// Splits a legacy record into its name, its tags and the remaining fields.
 fn read(
     key: &RecordKey,
     json: &[u8],
@@ -48,8 +49,8 @@ pub(super) fn config(_: &Records, key: &RecordKey, json: &[u8]) -> serde_json::R
     Ok(vec![new, Write::Delete { key: key.clone() }])
 }
 
-/// The versions that deployments have imported become the model. If there are none, it gets a version whose data are
-/// not read yet.
+/// Attaches a legacy model to the versions that deployments imported for it. If there are none,
+/// creates a version whose data has not been read yet.
 pub(super) fn model(
     records: &Records,
     key: &RecordKey,
@@ -61,12 +62,17 @@ pub(super) fn model(
         imported.push(serde_json::from_slice(&found.json)?);
     }
     imported.retain(|known| known.tags.contains_key(model::HIDDEN_TAG));
-    // Older ones belong to a deleted model of this name, but a deployment of the same data has reused the newest.
+
+    // Older versions belong to a deleted model with this name, except the newest, which a
+    // deployment of the same data reused.
     let newest = imported.iter().map(model::id).max();
     imported.retain(|known| known.created_ms >= created_ms || Some(model::id(known)) == newest);
-    // No data have an empty fingerprint, so the next deployment reads them again, as it did before.
+
+    // An empty fingerprint matches no data, so the next deployment reads the data again, as it did
+    // before.
     let fingerprint = newest.as_ref().map(|_| String::new());
     let source = Source { request, created_ms, fingerprint, has_plain_handlers: state.is_null() };
+
     let mut writes = vec![Write::Delete { key: key.clone() }];
     if newest.is_none() {
         let id = names::next_version(records, &name);
@@ -75,6 +81,7 @@ pub(super) fn model(
         let new = Record::of(id.to_string(), name, ModelSpec::default(), ModelStatus::default());
         imported.push(Record { format: Model::FORMAT, created_ms, revision: 1, ..new });
     }
+
     for mut version in imported {
         (version.tags, version.spec.source) = (tags.clone(), Some(source.clone()));
         writes.push(put(RecordKey::new(KIND_MODEL, &version.id), &version)?);
@@ -108,6 +115,7 @@ mod tests {
             ("resource", "EndpointConfig/c", json!({ "request": request, "created_ms": 5 })),
         ];
         let writes = former.map(|(kind, id, it)| put(RecordKey::new(kind, id), &it).expect("JSON"));
+
         let mut records = Records::default();
         records.apply(1, &Transaction { writes: writes.into(), ..Transaction::default() });
         let (_, records) = migrate(&records).expect("readable");
@@ -119,8 +127,10 @@ mod tests {
         assert_eq!(find("trained").id, "trained:1");
         assert!(model::of_sagemaker([&find("deleted")]).is_none(), "it stays deleted there");
         assert_eq!(served.tags.len(), 1);
-        let is_plain = |it: RecordOf<Model>| it.spec.source.map(|it| it.has_plain_handlers);
-        assert_eq!([served, unused].map(is_plain), [Some(true), Some(false)]);
+        let has_plain_handlers =
+            |record: RecordOf<Model>| record.spec.source.map(|source| source.has_plain_handlers);
+        assert_eq!([served, unused].map(has_plain_handlers), [Some(true), Some(false)]);
+
         let config = records.read::<RecordOf<EndpointConfig>>(EndpointConfig::NAME, "c");
         assert_eq!(config.expect("readable").expect("there").1.tags["team"], "a");
     }

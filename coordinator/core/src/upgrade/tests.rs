@@ -1,4 +1,5 @@
-//! A history of release ffd6ef9 with every kind of record, translated from every possible snapshot.
+//! Translates a log of release ffd6ef9 that has every record kind, starting from every possible
+//! snapshot.
 
 use api::records::Phase;
 use serde_json::json;
@@ -60,6 +61,7 @@ fn history() -> Vec<Vec<u8>> {
     let plain = |write| entry("", vec![], vec![write]);
     let fact = json!({ "step": 5, "generation": 1, "manifest_key": "k", "manifest_digest": "d", "bytes": 1 });
     let checkpoint = json!({ "job": "gpt", "fact": fact, "committed_ms": 6 });
+
     let mut log = vec![entry("first", vec![], vec![job("gpt", "queued")]), plain(model(1))];
     log.extend(PHASES.map(|phase| plain(job("gpt", phase))));
     log.extend(PHASES.map(|phase| plain(endpoint("later", phase, 1_000))));
@@ -81,13 +83,15 @@ fn history() -> Vec<Vec<u8>> {
     log
 }
 
-/// The records after the whole history, for a coordinator whose snapshot has the first `cut` entries.
+/// Returns the records after the whole log, for a coordinator whose snapshot covers the first
+/// `snapshot_index` entries.
 fn upgraded(cut: usize) -> Records {
     let (log, mut former) = (history(), FormerRecords::default());
     let mut entries = (1..).zip(&log);
     for (index, entry) in entries.by_ref().take(cut) {
         former.apply(index, entry).expect("valid");
     }
+
     let mut records = former.translate().expect("valid");
     for (index, entry) in entries {
         records.apply(index, &former.apply(index, entry).expect("valid"));
@@ -118,6 +122,7 @@ fn a_job_keeps_its_settings_and_its_model_becomes_version_1() {
     assert_eq!((job.spec.recovery.max_failures, job.tags["team"].as_str()), (7, "a"));
     assert_eq!(job.spec.hyperparameters["family"], Setting::Text("gpt2".into()));
     assert_eq!((job.status.ranks_most, job.status.model_version), (4, Some(1)));
+
     assert_eq!(read::<ModelRecord>(&records, KIND_MODEL, "gpt").id().to_string(), "gpt:1");
     let versions = |name| read::<NameRecord>(&records, KIND_NAME, name).versions;
     assert_eq!((versions("job/gpt"), versions("job/later")), (1, 0));
@@ -131,6 +136,7 @@ fn an_endpoint_gets_its_model_and_an_id_that_no_job_has() {
     let ids = ["reader", "gpt", "later"].map(|name| endpoint(name).id.to_string());
     assert_eq!(ids, ["reader", "gpt-4000", "later-1000"]);
     assert_eq!(records.count(KIND_REPLICAS), 3);
+
     let Workload { spec, status, .. } = endpoint("reader");
     assert_eq!(spec.model.to_string(), "gpt:1");
     assert_eq!(status.gang[0].model, Some(spec.model));
@@ -144,6 +150,7 @@ fn a_snapshot_remembers_requests_and_no_cut_of_it_is_accepted() {
     let requests = BTreeMap::from([("first", Outcome::Committed)]);
     let mut bytes = vec![FORMER_VERSION];
     encode_into(&((9_u64, 1_u64, 1_u64), key, 8_u64, json, requests), &mut bytes);
+
     let mut former = FormerRecords::restore(&bytes).expect("valid");
     let records = former.translate().expect("valid");
     assert_eq!(records.get(KIND_JOB, "gpt").map(|job| job.version), Some(8));
@@ -158,6 +165,7 @@ fn a_damaged_record_is_an_error_that_names_it() {
         let error = FormerRecords::default().apply(1, &entry("", vec![], writes.clone()));
         let expected = format!("cannot read record `{kind}/odd`");
         assert!(error.expect_err("damaged").to_string().starts_with(&expected));
+
         let mut records = Records::default();
         records.apply(1, &Transaction { writes, ..Transaction::default() });
         assert!(check(&records).expect_err("damaged").to_string().starts_with(&expected));

@@ -1,4 +1,5 @@
-//! A field that holds an address has a type of `api::spec::address`. Without one, it would be checked only as a text that is read.
+//! Checks that every URI field declares its role through `api::spec::address`. An undeclared field
+//! would be checked only as a plain string, for read access.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use api::spec::address::{self, Address};
 use api::spec::command::CommandSpec;
 use serde_json::json;
 
-/// What fields with addresses are called, and what their comments say.
+/// Field names that suggest a URI.
 const NAMES: [&str; 12] = [
     "uri",
     "data",
@@ -22,6 +23,7 @@ const NAMES: [&str; 12] = [
     "folder",
     "folders",
 ];
+/// Phrases in a field's doc comment that suggest a URI.
 const WORDS: [&str; 4] = ["s3://", "file://", "The address of", "The folder "];
 /// The fields that need no type, and why.
 const EXCEPTIONS: [(&str, &str); 6] = [
@@ -38,7 +40,8 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
 }
 
-/// The fields in a source file that seem to hold an address but have no type, as `Struct.field`.
+/// Returns the fields in a source file that seem to hold a URI but declare no address type, as
+/// `Struct.field`.
 fn untyped(source: &str) -> Vec<String> {
     let (mut found, mut above, mut owner) = (Vec::new(), String::new(), None);
     for line in source.lines() {
@@ -47,11 +50,13 @@ fn untyped(source: &str) -> Vec<String> {
         } else if line == "}" {
             owner = None;
         }
+
         let line = line.trim().trim_start_matches("pub ");
         if line.starts_with("///") || line.starts_with("#[") || !line.contains([':', '{']) {
             above += line;
             continue;
         }
+
         if let Some((owner, (name, kind))) = owner.zip(line.split_once(": "))
             && (kind.contains("String") || kind.contains("PathBuf"))
             && (NAMES.contains(&name) || WORDS.iter().any(|it| above.contains(it)))
@@ -69,6 +74,7 @@ fn every_field_with_an_address_has_a_type() {
     let sample =
         "#[derive(Serialize)]\npub struct New {\n    /// As `s3://bucket`.\n    pub to: String,\n}";
     assert_eq!(untyped(sample), ["New.to"]);
+
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = ["src/kinds", "../../api/src/spec"].map(|it| sources(&own.join(it))).concat();
     let read = |path| fs::read_to_string(path).expect("a source file");
@@ -77,7 +83,7 @@ fn every_field_with_an_address_has_a_type() {
     assert!(found.is_empty(), "give these a `serialize_with` of `api::spec::address`: {found:?}");
 }
 
-/// The types of `api/job` are found by their names, which a rename would break.
+/// The types in `api/job` are recognised by name, so renaming one would break the collection.
 #[test]
 fn addresses_are_collected_by_their_types() {
     let command: CommandSpec = serde_json::from_value(json!({
@@ -90,6 +96,7 @@ fn addresses_are_collected_by_their_types() {
         "origin": { "repeats": { "run": "r", "packages": "bb" } },
     }))
     .expect("a command");
+
     let expected = [
         Address::Source("aa".into()),
         Address::Read("s3://b/in".into()),
@@ -100,6 +107,7 @@ fn addresses_are_collected_by_their_types() {
         Address::Packages { run: "r".into(), digest: "bb".into() },
     ];
     assert_eq!(address::of(&command).expect("collected"), expected);
+
     let channel = api::job::Channel { uri: "s3://b/in".into(), content_type: None };
     assert_eq!(address::of(&channel).expect("collected"), expected[1..2]);
 }

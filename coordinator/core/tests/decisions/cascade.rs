@@ -1,4 +1,4 @@
-//! A parent with a long history.
+//! Tests the cascading deletion of a parent record that has many archived runs.
 
 use api::protocol::command::{Apply, Command};
 use coordinator_core::Input;
@@ -20,6 +20,7 @@ fn archived_runs_are_forgotten_by_the_leader_and_deleted_in_portions() {
     let spec = json!({ "run": run, "cron": "@hourly", "time_zone": "UTC" });
     let apply = Apply::new("schedule", name().parse().expect("a name"), spec);
     shell.feed(Command::Apply(apply).into(), None);
+
     for _ in 0..RUNS {
         tick(&mut shell, 3_600_000);
         shell.feed(Command::Stop { kind: "command".into(), name: name() }.into(), None);
@@ -27,6 +28,7 @@ fn archived_runs_are_forgotten_by_the_leader_and_deleted_in_portions() {
     for _ in 0..3 {
         shell.archive().map(|input| shell.feed(input, None));
     }
+
     let runs = |shell: &Shell| shell.records.list("command", "").count();
     assert_eq!((runs(&shell), shell.records.count("command")), (RUNS, 0));
     assert!(!format!("{:?}", shell.leader).contains("often-"), "{:?}", shell.leader);
@@ -35,6 +37,7 @@ fn archived_runs_are_forgotten_by_the_leader_and_deleted_in_portions() {
     shell.feed(delete.into(), None);
     assert!((1..RUNS).contains(&runs(&shell)), "{} are left", runs(&shell));
     assert!(shell.records.get("schedule", &name()).is_some());
+
     tick(&mut shell, 200);
     assert_eq!((runs(&shell), shell.records.get("schedule", &name())), (0, None));
 }

@@ -1,4 +1,5 @@
-//! The diagnosis for different sets of flight logs, with the whole text.
+//! Checks the exact diagnosis text for various sets of flight logs. A flight log lists one rank's
+//! recent collective calls.
 
 use api::diagnosis::finding::{Finding, FlightSource, RankFlight};
 use api::diagnosis::flight::{
@@ -7,11 +8,11 @@ use api::diagnosis::flight::{
 use api::{Generation, Rank};
 use coordinator_core::flight::{evidence, findings, suspect};
 
-/// When every log was taken.
+/// The time at which every log was captured.
 const TAKEN: u64 = 100_000_000_000;
 const G: Generation = Generation(4);
 
-/// A log that is written call by call; the times are tenths of a second before it was taken.
+/// Builds a flight log call by call. Times are in tenths of a second before the log was captured.
 struct Log(FlightLog);
 
 fn log(rank: u32, tag: &str) -> Log {
@@ -45,7 +46,7 @@ fn message(operation: &str, count: u64, detail: FlightDetail) -> FlightCall {
 }
 
 impl Log {
-    /// Who the members of a group are.
+    /// Declares a group and its members.
     fn joins(mut self, name: &str, members: &[u32]) -> Self {
         let members = members.iter().copied().map(Rank).collect();
         let name = name.to_owned();
@@ -77,6 +78,7 @@ impl Log {
             tag: self.0.tag.clone(),
             error: None,
         };
+
         if !self.0.groups.iter().any(|group| group.name == name) {
             self = self.joins(name, &[]);
         }
@@ -87,6 +89,7 @@ impl Log {
                 (group.completed, group.completed_ns) = (Some(number), ended);
             }
         }
+
         self.0.entries.push(entry);
         self
     }
@@ -99,7 +102,7 @@ impl Log {
         self.entry(name, number, call, FlightState::Started, ago)
     }
 
-    /// The call failed, half a second after it began.
+    /// Adds a call that failed half a second after it began.
     fn failed(self, name: &str, number: u64, call: FlightCall, why: &str) -> Self {
         let mut log = self.entry(name, number, call, FlightState::Failed, 5);
         let entry = log.0.entries.last_mut().expect("just written");
@@ -134,7 +137,7 @@ fn compared(logs: Vec<Result<Log, &str>>) -> Vec<Finding> {
     findings(G, &ranks)
 }
 
-/// Three ranks wait in #118; the other says of itself what `fourth` says.
+/// Returns the diagnosis when ranks 0, 2 and 3 wait in call #118, and rank 1 reports `rank_1_log`.
 fn three_wait(fourth: Result<Log, &'static str>) -> Vec<String> {
     let waits = |rank| {
         let log = log(rank, "step 17 reduce").did("data", 117, all_reduce(1024), 33);
@@ -213,6 +216,7 @@ fn a_rank_that_waits_in_another_group_is_followed_there() {
         .did("data", 7, barrier(), 41)
         .inside("tensor", 10, all_reduce(8), 39);
     let logs = vec![in_data(0, &[0, 1]), Ok(stuck), in_data(2, &[2, 3]), in_data(3, &[2, 3])];
+
     assert_eq!(
         verdict(logs),
         [
@@ -233,6 +237,7 @@ fn the_suspect_is_the_end_of_a_chain_of_waits() {
     let in_data = |rank| Ok(log(rank, "").inside("data", 0, barrier(), 40));
     let victim = || Ok(log(2, "").joins("tensor", &[2, 3]).inside("tensor", 0, barrier(), 40));
     let receives = message("recv", 6, FlightDetail::From(2));
+
     for hangs in [log(3, ""), log(3, "").inside("stages", 0, receives, 40)] {
         let found = compared(vec![in_data(0), in_data(1), victim(), Ok(hangs)]);
         assert_eq!(suspect(&found), Some(Rank(3)), "{found:?}");
@@ -264,11 +269,13 @@ fn a_gang_that_computes_and_one_that_moves_data() {
         ["group `data`: no rank is in a call; ranks 0, 1 have completed #6, rank 2 has completed \
           #7"]
     );
+
     let moves = |rank| Ok(log(rank, "").entry("data", 6, barrier(), FlightState::Moving, 5));
     assert_eq!(
         verdict(vec![moves(0), moves(1)]),
         ["group `data`: all 2 ranks have been in #6 barrier for 0.5 s"]
     );
+
     assert_eq!(verdict(vec![Ok(log(0, "")), Ok(log(1, ""))]), [""; 0]);
 }
 
@@ -285,6 +292,7 @@ fn a_message_that_was_not_sent_and_one_that_is_on_its_way() {
           behind: it completed #4 3.5 s ago and is in no call (tag: stage 0 forward)"
         ]
     );
+
     let sent = log(0, "").did("pipeline", 5, message("send", 10, FlightDetail::To(1)), 2);
     let waits = log(1, "").inside("pipeline", 5, recv, 30);
     assert_eq!(
@@ -303,6 +311,7 @@ fn a_message_whose_ends_disagree_between_ranks_numbered_within_their_group() {
     let takes = log(3, "").joins("pipeline", &[1, 3]);
     let takes = takes.inside("pipeline", 0, message("recv", 11, FlightDetail::From(0)), 3);
     let idle = |rank| Ok(log(rank, ""));
+
     assert_eq!(
         verdict(vec![idle(0), Ok(sends), idle(2), Ok(takes)]),
         [
@@ -327,6 +336,7 @@ fn survivors_of_a_killed_rank() {
         survivor(2, "lost r1"),
         survivor(3, "r0 failed"),
     ];
+
     assert_eq!(
         verdict(logs),
         [

@@ -1,14 +1,16 @@
-//! The leader treats all kinds alike. What is special about one belongs in its `Hooks`.
+//! Checks that the leader treats all record kinds alike. Kind-specific behaviour belongs in that
+//! kind's `Hooks`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use coordinator_core::kinds::KINDS;
 
-/// The workloads that the engine runs, the models that they make and serve, the images in which they run, and the projects
-/// whose quotas they use.
+/// The kinds that the leader may mention: the workloads that it runs, the models that they produce
+/// and serve, the images that they run in, and the projects whose quotas they use.
 const OF_THE_ENGINE: [&str; 6] = ["job", "command", "replicas", "model", "image", "project"];
-/// The files that carry out what the protocol has for one kind only, and their kinds.
+/// The files that implement kind-specific parts of the protocol, with the kinds that each may
+/// mention.
 const EXCEPTIONS: [(&str, &[&str]); 7] = [
     // `Submit` of replicas, from older clients.
     ("core/src/leader/deploy.rs", &["endpoint"]),
@@ -18,16 +20,17 @@ const EXCEPTIONS: [(&str, &[&str]); 7] = [
     ("core/src/leader/tracking.rs", &["run", "experiment"]),
     ("src/leader/term/begin.rs", &["experiment"]),
     ("src/leader/tasks.rs", &["run"]),
-    // `Get` of any run. The secret of a key is not in its record.
+    // `Get` works on any run. A key's secret is not in its record.
     ("src/leader/commands.rs", &["run", "key"]),
     // The task that erases a group's values.
     ("src/leader/leader_loop.rs", &["feature-group"]),
 ];
 
-/// Whether code has the constant, the type, the module or the text of a kind.
+/// Returns whether the code mentions a kind's constant, type, module or string literal.
 fn names(source: &str, kind: &str) -> bool {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: String = code.lines().flat_map(|it| it.split("//").take(1).chain([" "])).collect();
+
     let module = kind.replace('-', "_");
     let capital = |word: &str| word[..1].to_uppercase() + &word[1..];
     let forms = [
@@ -36,6 +39,7 @@ fn names(source: &str, kind: &str) -> bool {
         format!("kinds::{module}"),
         format!("\"{kind}\""),
     ];
+
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let is_whole = |(at, form): (usize, &str)| {
         !code[..at].ends_with(is_word) && !code[at + form.len()..].starts_with(is_word)
@@ -73,6 +77,7 @@ fn the_leader_names_no_kind() {
             }
         }
     }
+
     assert!(found.is_empty(), "use `Hooks` (kinds/hooks.rs) instead: {found:#?}");
 }
 

@@ -1,15 +1,17 @@
-//! Golden scripts: `tests/decisions/scripts/*.txt` are the list of behaviours.
+//! Golden tests for the leader: each script in `tests/decisions/scripts/*.txt` specifies a
+//! behaviour.
 //!
-//! A script is a sequence of blocks divided by blank lines: comments (`#`), commands, `---`, and the
-//! complete trace of what the leader decided. `UPDATE_GOLDEN=1` writes the traces anew; read the
-//! difference before you commit it. `GOLDEN_ONLY=TEXT` runs the scripts with this text in their names. Commands:
+//! A script is a sequence of blocks separated by blank lines. Each block has comments (`#`),
+//! commands, `---`, and the complete trace of the leader's decisions. `UPDATE_GOLDEN=1` rewrites
+//! the traces; read the diff before you commit it. `GOLDEN_ONLY=TEXT` runs only the scripts whose
+//! names contain `TEXT`. Commands:
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
 //! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [spares=1] [hang_min=30s] [keep=1] [publishes] [app] [program=TEXT]     started TASK
 //! [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100] with both; [gpus=1] with command; [zone=a] [kinds=A100,L4] with hello
-//! cost [REQUEST as JSON] | cleanup     what was spent and is idle; what the rules would do
-//! queue     what waits and why
+//! cost [REQUEST as JSON] | cleanup     prints spending and idle resources; previews the cleanup rules
+//! queue     prints the waiting workloads and their reasons
 //! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME
 //! deploy NAME model=MODEL[:VERSION] [replicas=2] [listen=127.0.0.1:0] [request=ID]
 //! demand REPLICAS [waiting=1] [running=4] [from=SOURCE]
@@ -18,8 +20,8 @@
 //! log JSON | measure JSON | experiment JSON     `$a` stands for an id of 32 times `a`; `$big` for a text of 900,000 bytes
 //! default-experiment | columns KIND ID | [experiment=TITLE] with submit and resume
 //! trials SEARCH | trial COMMAND [METRIC=VALUE …]     the latter starts, reports and succeeds
-//! shares ENDPOINT    where its requests go
-//! steps RUN     of a pipeline, with their attempts
+//! shares ENDPOINT    prints the traffic share of each variant
+//! steps RUN     prints a pipeline run's steps, with their attempts
 //! task TICKET JSON | task TICKET ERROR …     ends a task
 //! attempt TICKET [host=H|none] [after-error | WHY THE LAST ONE WAS LOST …]     a heavy task is ready
 //! hello WORKER [release=earlier] [obstacle=WHY_IT_CANNOT_CONFINE] [serves=PROJECT] [slots=2] [endpoint_slots=8] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [saving=TASK] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
@@ -44,7 +46,7 @@
 //! index behind|whole | retention MILLISECONDS (of the next leader)
 //! [as=USER | key=NUMBER, from 0 | job=TASK | as=nobody] [in=PROJECT] with any request: its caller, in place of the token
 //! request JSON     any command
-//! quiet COMMAND      runs a command without its trace, for what another script shows in full
+//! quiet COMMAND      runs a command without its trace, for setup that another script covers
 //! run NAME [STEP]       quiet: every rank of the current gang listens, then runs
 //! ```
 
@@ -92,8 +94,10 @@ fn every_script_gives_its_trace() {
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
     assert!(paths.len() >= 20, "found only {} scripts in {}", paths.len(), folder.display());
+
     let only = std::env::var_os("GOLDEN_ONLY").unwrap_or_default().to_string_lossy().into_owned();
     paths.retain(|path| path.file_name().is_some_and(|it| it.to_string_lossy().contains(&only)));
+
     let is_update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut differing = Vec::new();
     for path in paths {
@@ -104,6 +108,7 @@ fn every_script_gives_its_trace() {
             differing.push(format!("{name}: failed, see above"));
             continue;
         };
+
         if traced == script {
             continue;
         }
@@ -113,6 +118,7 @@ fn every_script_gives_its_trace() {
             differing.push(format!("{name}:\n{}", first_difference(&script, &traced)));
         }
     }
+
     assert!(differing.is_empty(), "traces differ:\n\n{}", differing.join("\n\n"));
 }
 
@@ -132,7 +138,7 @@ fn first_difference(expected: &str, found: &str) -> String {
     }
 }
 
-/// Runs a script and returns it with the traces found.
+/// Runs a script, and returns its text with the actual traces filled in.
 fn play(name: &str, script: &str) -> String {
     let mut stage = Stage::new();
     let mut played = String::new();
@@ -140,8 +146,10 @@ fn play(name: &str, script: &str) -> String {
         if block.is_empty() {
             continue;
         }
+
         let mut input: Vec<&str> = block.lines().take_while(|line| *line != "---").collect();
         input.retain(|line| !line.trim().is_empty());
+
         let mut trace = String::new();
         for line in input.iter().filter(|line| !line.starts_with('#')) {
             let several = input.iter().filter(|line| !line.starts_with('#')).count() > 1;
@@ -153,6 +161,7 @@ fn play(name: &str, script: &str) -> String {
                 .unwrap_or_else(|_| panic!("{name}: `{line}` failed, see above"));
             lines.iter().for_each(|line| writeln!(trace, "{line}").expect("memory"));
         }
+
         if !played.is_empty() {
             played.push('\n');
         }
@@ -164,17 +173,18 @@ fn play(name: &str, script: &str) -> String {
     played
 }
 
-/// The shell and what the scripts leave unsaid: session numbers, and which worker a task is on.
+/// Runs script commands, and tracks what scripts leave implicit: session numbers, and which worker
+/// runs each task.
 struct Stage {
     shell: Shell,
     sessions: u64,
     attached: BTreeMap<String, SessionId>,
     hosts: BTreeMap<TaskId, String>,
-    /// The number of each worker's last check order.
+    /// The request number of the last health check sent to each worker.
     checks: BTreeMap<String, u64>,
 }
 
-/// The words of a command: plain ones and `key=value` pairs.
+/// A parsed script line: positional words and `key=value` options.
 struct Words<'a> {
     plain: Vec<&'a str>,
     pairs: BTreeMap<&'a str, &'a str>,
@@ -226,7 +236,9 @@ impl Stage {
             self.command(command);
             return Vec::new();
         }
-        // The id of a further variant's workload has a number that a script cannot know.
+
+        // The workload id of an additional endpoint variant contains a number that a script cannot
+        // know.
         let mut variants = self.shell.endpoints();
         variants.sort_by_key(|it| it.status.phase.is_terminal());
         let variants = variants
@@ -235,11 +247,13 @@ impl Stage {
         let line = variants.fold(line.to_owned(), |line, it| {
             line.replace(&format!(" {}/", it.name), &format!(" {}/", it.id))
         });
+
         let line =
             line.replace("$big", &"x".repeat(if line.contains("$big") { 900_000 } else { 0 }));
         let line = ["a", "b", "c"]
             .iter()
             .fold(line, |line, it| line.replace(&format!("${it}"), &it.repeat(32)));
+
         let words = Words::of(&line);
         match words.at(0) {
             "run" => {
@@ -280,6 +294,7 @@ impl Stage {
                     Ok(report) => report,
                     Err(refusal) => return vec![format!("  {refusal}")],
                 };
+
                 let (from, to, header) =
                     (report.from, report.to, api::spending::Line::HEADER.join(", "));
                 let mut lines = vec![format!("  {from} to {to}: {header}")];
@@ -362,15 +377,21 @@ impl Stage {
                 type Run = kinds::RecordOf<kinds::pipeline::PipelineRun>;
                 let found = self.shell.records.read::<Run>("pipeline-run", words.at(1));
                 let status = found.expect("readable").expect("a run").1.status;
-                let steps = status.steps.iter().map(|(name, it)| {
-                    let (record, token) = (it.record.as_ref().map(|it| &it.id), it.token.as_ref());
-                    let more = [&it.reason, &it.cache].into_iter().chain(record).chain(token);
-                    let more = more.filter(|it| !it.is_empty()).map(|it| format!("; {it}"));
-                    format!("  {name}: {} ({}){}", it.state, it.attempts, more.collect::<String>())
+                let steps = status.steps.iter().map(|(name, step)| {
+                    let record = step.record.as_ref().map(|reference| &reference.id);
+                    let token = step.token.as_ref();
+                    let details: String = [&step.reason, &step.cache]
+                        .into_iter()
+                        .chain(record)
+                        .chain(token)
+                        .filter(|detail| !detail.is_empty())
+                        .map(|detail| format!("; {detail}"))
+                        .collect();
+                    format!("  {name}: {} ({}){details}", step.state, step.attempts)
                 });
                 steps.chain([format!("  {}: {}", status.phase, status.reason)]).collect()
             }
-            // A program that starts, reports these metrics and ends.
+            // Simulate a program that starts, reports these metrics and exits.
             "trial" => {
                 let (task, metrics) = (format!("{}/g1/r0", words.at(1)), line.split(' ').skip(2));
                 self.command(&format!("started {task}"));
@@ -391,6 +412,7 @@ impl Stage {
                     self.identify(caller, &words);
                 }
                 let steps = self.shell.feed(input, words.pairs.get("request").copied());
+
                 // While an endpoint changes its model, a new replica may share a slot with an old one.
                 let endpoints = self.shell.endpoints();
                 let changes =
@@ -413,17 +435,18 @@ impl Stage {
                 self.command(&format!("{command} {task} {step}"));
             }
         }
+
         let status = self.workload(name).expect("a job to run").status;
         assert_eq!(status.phase, api::records::Phase::Running, "`run {name}`: {status:?}");
     }
 
-    /// A job or a command.
+    /// Returns the job or command with this id.
     fn workload(&self, id: &str) -> Option<Workload<Spec>> {
         let read = |kind| self.shell.records.read(kind, id).expect("readable");
         Some(read(KIND_JOB).or_else(|| read(KIND_COMMAND))?.1)
     }
 
-    /// Time goes by and every attached worker sends its heartbeats.
+    /// Advances the clock, while every attached worker sends heartbeats.
     fn wait(&mut self, milliseconds: u64) -> Vec<String> {
         let mut left = milliseconds;
         let mut lines = Vec::new();
@@ -438,7 +461,8 @@ impl Stage {
             let steps = self.shell.feed(Input::Tick, None);
             lines.extend(self.trace(&steps));
         }
-        // The same waiting, said again each second, is one line.
+
+        // Collapse a line that repeats every second.
         lines.dedup();
         lines
     }
@@ -452,6 +476,7 @@ impl Stage {
             }
             None => {}
         }
+
         if let Some(number) = words.number("key") {
             let found = self.shell.records.live("key", "").nth(number as usize);
             caller.proof = Proof::Key(found.map(|(key, _)| key.id.clone()).unwrap_or_default());
@@ -459,6 +484,7 @@ impl Stage {
         if let Some(id) = words.pairs.get("job") {
             caller.proof = Proof::Job(task(id));
         }
+
         caller.project = words.pairs.get("in").copied().unwrap_or_default().to_owned();
     }
 
@@ -620,14 +646,15 @@ impl Stage {
         self.sessions += 1;
         let session = SessionId(self.sessions);
         self.attached.insert(worker.to_owned(), session);
+
         let view = |word: &&str| {
-            let flag = |text: &'_ str, flag: &str| match text.strip_suffix(flag) {
+            let strip_flag = |text: &'_ str, flag: &str| match text.strip_suffix(flag) {
                 Some(rest) => (rest.to_owned(), true),
                 None => (text.to_owned(), false),
             };
-            let (rest, waits) = flag(word, "+waits");
-            let (rest, holds_state) = flag(&rest, "+state");
-            let (rest, has_peers) = flag(&rest, "+peers");
+            let (rest, waits) = strip_flag(word, "+waits");
+            let (rest, holds_state) = strip_flag(&rest, "+state");
+            let (rest, has_peers) = strip_flag(&rest, "+peers");
             let (rest, generation) = match rest.split_once('~') {
                 Some((rest, generation)) => (rest, Some(Generation(number(generation)))),
                 None => (rest.as_str(), None),
@@ -645,10 +672,12 @@ impl Stage {
                 resources: Default::default(),
             }
         };
+
         let tasks: Vec<TaskView> = words.plain.iter().skip(2).map(view).collect();
         for view in &tasks {
             self.hosts.insert(view.task.clone(), worker.to_owned());
         }
+
         let text = |key: &str, other: &str| (*words.pairs.get(key).unwrap_or(&other)).to_owned();
         let gpus = words.number("gpus").unwrap_or_default() as u32;
         let kinds = |text: &&str| {
@@ -656,6 +685,7 @@ impl Stage {
             GpuList::Kinds(text.split(',').map(kind).collect())
         };
         let slots = words.number("slots").unwrap_or(2) as u32;
+
         let hello = WorkerHello {
             cluster_id: text("cluster", "cohort"),
             host: text("host", &format!("host-of-{worker}")),
@@ -698,6 +728,7 @@ impl Stage {
         let is_rank = |it: Workload<Spec>| matches!(it.spec, Spec::Command(spec) if !spec.app);
         let is_program = self.workload(task.workload.as_str()).is_some_and(is_rank);
         let usual = if is_program { PROGRAM_FINGERPRINT } else { "avx2/1" };
+
         let report = match words.at(0) {
             "progressed" => RankReport::Progressed,
             "released" => RankReport::Released { step: step() },
@@ -827,7 +858,7 @@ impl Stage {
         self.say(words, task, TaskEvent::Report { generation, report })
     }
 
-    /// The newest generation that a process is part of.
+    /// Returns the newest generation that the task's process belongs to.
     fn generation_of(&self, task: &TaskId) -> Generation {
         let job = self.workload(task.workload.as_str());
         let current = job.map(|job| (job.status.generation, job.status.gang));
@@ -863,6 +894,7 @@ impl Stage {
             }
             lines.extend(own);
         }
+
         if lines.is_empty() {
             lines.push("(nothing)".into());
         }
@@ -876,16 +908,18 @@ impl Stage {
         {
             lines.push(format!("  answered before: {outcome:?}"));
         }
+
         if let Some(reason) = &decision.reason {
             lines.push(format!("  because {reason}"));
         }
         if let Some(transaction) = &decision.transaction {
-            // `cost` shows the ledger.
+            // Ledger writes are hidden here, because the `cost` command shows them.
             let is_shown = |it: &&Write| {
                 ![spending::KIND_USAGE, spending::KIND_SPENT].contains(&it.key().kind.as_str())
             };
             lines.extend(transaction.writes.iter().filter(is_shown).map(trace_write));
         }
+
         match &decision.reply {
             Some(Ok(key)) => lines.push(format!("  reply {key}")),
             Some(Err(Refusal::NotFound(text))) => lines.push(format!("  not found: {text}")),
@@ -897,6 +931,7 @@ impl Stage {
             Some(Err(Refusal::Unavailable(fault))) => lines.push(format!("  unavailable: {fault}")),
             None => {}
         }
+
         let effects = decision.effects.iter().filter_map(|effect| self.trace_effect(effect));
         lines.extend(effects.collect::<Vec<_>>());
         lines
@@ -924,7 +959,7 @@ impl Stage {
                 self.attached.retain(|_, other| other != session);
                 format!("close {worker}: {reason}")
             }
-            // The write above shows it.
+            // The traced record write already shows the status.
             Effect::Publish { event: JobEvent::Status(status), .. } => {
                 assert!(status.tracking.is_empty(), "an event has what was logged");
                 return None;
@@ -992,7 +1027,7 @@ impl Stage {
         lines.collect()
     }
 
-    /// Where the job's time went, but for what is nothing.
+    /// Formats the breakdown of a job's time, leaving out the categories that are zero.
     fn goodput(&self, name: &str) -> Vec<String> {
         let job = self.workload(name).expect("a job");
         let json = serde_json::to_value(job.status.goodput).expect("a book");
@@ -1016,7 +1051,7 @@ fn submit(spec: impl Into<Spec>) -> Input {
     Input::from(Command::Submit { owner: String::new(), spec: spec.into() })
 }
 
-/// "digits/g1/r0" as a task.
+/// Parses a task id such as "digits/g1/r0".
 fn task(text: &str) -> TaskId {
     let mut parts = text.split('/');
     let mut next = |what: &str| parts.next().unwrap_or_else(|| panic!("{text}: no {what}"));
@@ -1030,7 +1065,7 @@ fn task(text: &str) -> TaskId {
     }
 }
 
-/// The number in "g3", "r1" or "100".
+/// Parses the number in "g3", "r1" or "100".
 fn number(text: &str) -> u64 {
     text.trim_start_matches(|c: char| !c.is_ascii_digit())
         .parse()
@@ -1056,6 +1091,7 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
             serde_json::json!({ "cpus": number(cpus), "memory": "1GiB", "gpus": number(gpus) });
         serde_json::json!({ "name": "ml.x", "size": size })
     });
+
     let is_limit =
         |(name, _): &(&&str, _)| serde_json::from_value::<Limit>((**name).into()).is_ok();
     let limits: BTreeMap<_, _> = words.pairs.iter().filter(is_limit).collect();
@@ -1066,6 +1102,7 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
         "queue": queueing(words), "resources": { "gpus": words.number("gpus").unwrap_or(0) },
     });
     let mut spec: CommandSpec = serde_json::from_value(spec).expect("a command");
+
     let mut recovery = CommandSpec::USUAL_RECOVERY;
     recovery.spares = words.number("spares").unwrap_or_default() as u32;
     if let Some(time) = words.pairs.get("hang_min") {
@@ -1074,6 +1111,7 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
     spec.recovery = (recovery != CommandSpec::USUAL_RECOVERY).then(|| Box::new(recovery));
     spec.keep = nonzero(words, "keep")
         .map(|keep| Box::new(api::job::CheckpointPolicy { keep, ..Default::default() }));
+
     let request = serde_json::json!({
         "TrainingJobName": name, "OutputDataConfig": { "S3OutputPath": "s3://b" },
         "CheckpointConfig": { "S3Uri": "s3://b/c" },
@@ -1106,6 +1144,7 @@ fn spec(words: &Words<'_>) -> JobSpec {
         words.at(1)
     );
     let mut spec = JobSpec::parse(&text, "job.toml", Path::new("/data"), &[]).expect("a job");
+
     let nonzero = |key: &str| nonzero(words, key);
     if let Some(ranks) = ranks(words) {
         spec.resources.ranks = ranks;
@@ -1124,6 +1163,7 @@ fn spec(words: &Words<'_>) -> JobSpec {
     if let Some(spares) = words.number("spares") {
         spec.recovery.spares = spares as u32;
     }
+
     if let Some(keep) = nonzero("keep") {
         spec.checkpoint.keep = keep;
     }
@@ -1135,6 +1175,7 @@ fn spec(words: &Words<'_>) -> JobSpec {
         spec.evaluate.every_steps = spec.checkpoint.every_steps;
         spec.checkpoint.keep_best = Some(KeepBest { metric, mode: BestMode::Min, count });
     }
+
     if let Some(failures) = words.number("max_failures") {
         spec.recovery.max_failures = failures as u32;
     }
@@ -1144,6 +1185,7 @@ fn spec(words: &Words<'_>) -> JobSpec {
     if let Some(time) = words.pairs.get("max_wait") {
         spec.stop.max_wait = Some(time.parse().expect("a span"));
     }
+
     if words.has("cuda") {
         spec.resources.device = DeviceKind::Cuda;
     }
@@ -1161,7 +1203,7 @@ fn spec(words: &Words<'_>) -> JobSpec {
     spec
 }
 
-/// "spot" or "spot=0.3/1.2", "on_demand=1.2"; else an on-demand host without a price.
+/// Parses `spot=0.3/1.2` or `on_demand=1.2`. The default is an on-demand host without a price.
 fn price(words: &Words<'_>) -> HostPrice {
     let number = |text: &str| text.parse::<f64>().expect("a price");
     if let Some((paid, on_demand)) = words.pairs.get("spot").and_then(|text| text.split_once('/')) {
@@ -1181,6 +1223,7 @@ fn cause(words: &Words<'_>) -> ExitCause {
         let damaged = words.number("damaged").map(TrainStep);
         return ExitCause::Code { code: code as i32, message: words.rest(2), retryable, damaged };
     }
+
     match words.at(2) {
         "completed" => ExitCause::Completed,
         "killed" if words.plain.len() > 3 => ExitCause::Killed { reason: words.rest(3) },
@@ -1199,6 +1242,7 @@ fn trace_write(write: &Write) -> String {
         Write::Evict { key } => return format!("  evict {key}"),
         Write::Delete { key } => return format!("  delete {key}"),
     };
+
     let text = match key.kind.as_str() {
         KIND_JOB | KIND_COMMAND => {
             let job: Workload<IgnoredAny> = serde_json::from_slice(json).expect("a job");
@@ -1358,11 +1402,13 @@ fn replicas_keep_a_short_history() {
         r#"{"algorithm":"mlp","fact":{"key":"k","sha256":"","bytes":1,"step":0,"metrics":{}}}"#;
     stage.command(&format!(r#"apply model m {{"files":{files}}}"#));
     stage.command("deploy web model=m:1");
+
     // Each leader starts the replica again.
     for _ in 0..40 {
         stage.command("new-leader");
         stage.command("hello w1 slots=1");
     }
+
     let history = stage.shell.endpoint("web").expect("deployed").status.history;
     assert_eq!((history.len(), history[63].generation), (64, Generation(40)));
 }

@@ -1,4 +1,4 @@
-//! What the leader's decisions cost with many workloads. `benches/leader.sh` runs it.
+//! Benchmarks the leader's decisions with many workloads. Run it with `benches/leader.sh`.
 
 #![expect(clippy::disallowed_methods, reason = "it measures time")]
 
@@ -23,12 +23,12 @@ const SLOTS: u32 = 10;
 const QUEUED: usize = 10_000;
 const PLACED: usize = 2_000;
 
-/// Decides, applies and answers as a cluster without faults would.
+/// A fault-free cluster that applies the leader's decisions and plays the workers.
 struct Cluster {
     leader: Leader,
     records: Records,
     now: Millis,
-    /// Tasks that run, by the session of their worker.
+    /// The running tasks, each with its worker's session.
     running: Vec<(SessionId, TaskId)>,
     started: usize,
 }
@@ -56,9 +56,10 @@ impl Cluster {
     fn obey(&mut self, session: SessionId, message: CoordinatorMessage, inputs: &mut Vec<Input>) {
         let CoordinatorMessage::Start { task, .. } = message else { return };
         self.started += 1;
+
         let address = SocketAddr::from(([127, 0, 0, 1], 4_000));
         let fingerprint = "cpu".to_owned();
-        // The last is taken first.
+        // `inputs` is a stack, so the last report is processed first.
         let reports =
             [RankReport::Running { step: Step(0) }, RankReport::Listening { address, fingerprint }];
         inputs.extend(reports.map(|report| say(session, &task, report)));
@@ -87,10 +88,12 @@ fn measure(projects: usize) {
         let hello = hello(&format!("w{number}"), SLOTS);
         cluster.feed(Input::WorkerHello { session: SessionId(number), hello });
     }
+
     let running = WORKERS as usize * SLOTS as usize;
     for number in 0..projects {
         cluster.feed(project(number, serde_json::json!({ "cpus": running / projects })));
     }
+
     let text = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1000\n";
     let spec = JobSpec::parse(text, "job.toml", Path::new("/"), &[]).expect("a job");
     let began = Instant::now();
@@ -118,6 +121,7 @@ fn measure(projects: usize) {
         cluster
             .feed(Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } });
     }
+
     let took = began.elapsed().as_secs_f64();
     assert_eq!(cluster.started, running + PLACED);
     let quotas = if projects == 0 { "without" } else { "with" };
@@ -134,12 +138,14 @@ fn measure(projects: usize) {
         cluster
             .feed(Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } });
     }
+
     let (index, mut archiver) = (Arc::new(Index::default()), Archiver::default());
     cluster.records = cluster.records.with_archive(index.clone());
     let before = cluster.records.snapshot().len();
     for _ in 0..3 {
         archiver.step(&cluster.records, &index).into_iter().for_each(|input| cluster.feed(input));
     }
+
     let after = cluster.records.snapshot().len();
     assert_eq!(cluster.records.list(KIND_JOB, "").count(), jobs.len());
     println!(

@@ -1,4 +1,4 @@
-//! The leader's decisions. One test binary, which is linked once.
+//! Tests of the leader's decisions, in one test binary so that they are linked only once.
 
 mod addresses;
 mod cascade;

@@ -1,4 +1,5 @@
-//! Clusters that use one store and the same names, with claims that are late, lost or unanswered.
+//! Simulates clusters that share one store and use the same names. A cluster *claims* a name in the
+//! store before using its folder; here claims can be late, lost or unanswered.
 
 use std::collections::BTreeMap;
 
@@ -35,10 +36,10 @@ struct World {
     clusters: Vec<Shell>,
     /// The cluster that has claimed each name.
     claims: BTreeMap<Name, usize>,
-    /// The cluster that has first written or deleted in each folder.
+    /// The first cluster that wrote or deleted in each folder.
     users: BTreeMap<String, usize>,
     random: ChaCha8Rng,
-    /// A planted fault: the store grants every claim.
+    /// An injected fault: the store grants every claim.
     grants_all: bool,
 }
 
@@ -52,6 +53,7 @@ impl World {
             });
             shell
         };
+
         Self {
             clusters: (0..MARKS.len()).map(start).collect(),
             claims: BTreeMap::new(),
@@ -76,6 +78,7 @@ impl World {
         let name = NAMES[self.below(NAMES.len())];
         let kind = ["command", "pipeline-run"][self.below(2)].to_owned();
         let start = json!({ "start": { "kind": "command", "child": command("step") } });
+
         let request = match self.below(10) {
             0 | 1 => {
                 let spec = serde_json::from_value(command(name)).expect("a command");
@@ -107,6 +110,7 @@ impl World {
                 return Input::Tick;
             }
         };
+
         if let Some(name) = name_to_claim(&self.clusters[cluster].records, &request) {
             self.claim(cluster, name);
         }
@@ -194,6 +198,7 @@ fn only_settings_that_change_the_result_prevent_a_resume() {
             [command("a"), now].map(|it| serde_json::from_value::<Spec>(it).expect("a command"));
         changed_settings(&before, &now).join("; ")
     };
+
     assert_eq!(changes("ranks", json!(4)), "");
     assert_eq!(
         changes("environment", json!({ "HF_TOKEN": "new", "DB": "postgres://a:b@c/d" })),

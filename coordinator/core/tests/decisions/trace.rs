@@ -1,5 +1,5 @@
-//! A made-up trace of jobs on GPUs, played through the leader's decisions: with quotas, and in the order of arrival.
-//! `benches/queue.sh` runs the large one.
+//! Replays a synthetic trace of GPU jobs through the leader, once with quotas and once in arrival
+//! order. `benches/queue.sh` runs the large trace.
 //!
 //! A start and a checkpoint take 30 s each, during which the GPUs count as idle. A preempted workload loses no other work.
 
@@ -32,9 +32,10 @@ use crate::support::hello;
 const HOST_GPUS: u32 = 8;
 const DELAY_MS: u64 = 30_000;
 const HOUR_MS: f64 = 3_600_000.0;
-/// The quota of each project and its part of the jobs, in percent. One asks for much more than its quota, and one has none.
+/// Each project's quota and share of the jobs, in percent. One project requests far more than its
+/// quota, and one has no quota.
 const PROJECTS: [(u32, u32); 6] = [(30, 25), (25, 15), (20, 15), (10, 10), (5, 25), (0, 10)];
-/// The GPUs of a job, and how many percent of the jobs have so many.
+/// Each job size in GPUs, with the percentage of jobs of that size.
 const SIZES: [(u32, u32); 7] = [(1, 50), (2, 12), (4, 14), (8, 14), (16, 5), (32, 3), (64, 2)];
 
 #[derive(Clone, Copy)]
@@ -42,7 +43,8 @@ struct Setting {
     jobs: usize,
     gpus: u32,
     seed: u64,
-    /// Between two ticks. A real leader has 200 ms, and so finds work that can overtake sooner.
+    /// The time between ticks. A real leader uses 200 ms, so it finds backfill opportunities
+    /// sooner.
     tick_ms: u64,
 }
 
@@ -56,22 +58,23 @@ impl Setting {
 struct Job {
     project: usize,
     gpus: u32,
-    /// A program has up to a whole host for each process. A built-in job has one rank for each GPU.
+    /// A program uses up to a whole host per process. A built-in job has one rank per GPU.
     is_program: bool,
     priority: i32,
     limit_ms: Option<u64>,
     arrival_ms: u64,
     left_ms: u64,
-    /// Each with its worker and its GPUs.
+    /// The job's tasks, each with its worker's session and its GPUs.
     tasks: Vec<(SessionId, TaskId, Vec<u32>)>,
-    /// Since when it computes.
+    /// When the job started computing. `None` while it is not computing.
     since: Option<u64>,
     is_stopping: bool,
-    /// Events that were planned under an earlier number are void.
+    /// Events scheduled in an earlier epoch are ignored.
     epoch: u32,
 }
 
-/// Batches of up to 20 equal jobs arrive at random times, and together ask for all GPUs all the time.
+/// Generates batches of up to 20 same-sized jobs that arrive at random times. On average, their
+/// demand equals the cluster's GPU capacity.
 fn trace(setting: Setting) -> Vec<Job> {
     let mut random = ChaCha8Rng::seed_from_u64(setting.seed);
     let mut unit = move || (random.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
@@ -83,6 +86,7 @@ fn trace(setting: Setting) -> Vec<Job> {
         };
         table.iter().position(is_it).unwrap_or(0)
     };
+
     let (mut jobs, mut times) = (Vec::new(), Vec::new());
     while jobs.len() < setting.jobs {
         let (project, time) = (pick(&PROJECTS, unit()), unit());
@@ -107,6 +111,7 @@ fn trace(setting: Setting) -> Vec<Job> {
             times.push(time);
         }
     }
+
     jobs.truncate(setting.jobs);
     let work: u64 = jobs.iter().map(|job| job.left_ms * u64::from(job.gpus)).sum();
     let length = (work / u64::from(setting.gpus)) as f64;
@@ -115,10 +120,12 @@ fn trace(setting: Setting) -> Vec<Job> {
     jobs
 }
 
-/// Without quotas, nothing has a priority either, so the leader keeps the order of arrival.
+/// Returns a job's spec. Without quotas, jobs get no priority either, so the leader keeps the
+/// arrival order.
 fn spec(number: usize, job: &Job, has_quotas: bool) -> Spec {
     let queue = json!({ "priority": if has_quotas { job.priority } else { 0 } });
     let (name, limit) = (format!("j{number:05}"), job.limit_ms.map(Span::millis));
+
     if job.is_program {
         let each = job.gpus.min(HOST_GPUS);
         let limits = BTreeMap::from_iter(limit.map(|limit| ("running", limit)));
@@ -128,6 +135,7 @@ fn spec(number: usize, job: &Job, has_quotas: bool) -> Spec {
         });
         return Spec::Command(serde_json::from_value(spec).expect("a command"));
     }
+
     let text = format!(
         "name = '{name}'\nalgorithm = 'transformer'\nbatch.lanes = 64\nstop.max_steps = 1\nrecovery.hang_min = '0s'\n\
          resources = {{ device = 'cuda', ranks = {} }}",
@@ -151,14 +159,15 @@ struct Cluster {
     records: Records,
     now: u64,
     jobs: Vec<Job>,
-    /// With the time, the job and its epoch.
+    /// Scheduled events, as (time, job index, job epoch, event).
     events: BTreeSet<(u64, usize, u32, Event)>,
     taken: BTreeSet<(SessionId, u32)>,
     starts: usize,
-    /// The GPUs of each project that compute, and those of its jobs that have arrived and not finished.
+    /// The number of GPUs that are computing for each project.
     computing: [u32; PROJECTS.len()],
+    /// The number of GPUs requested by each project's arrived, unfinished jobs.
     wanted: [u32; PROJECTS.len()],
-    /// Jobs that have arrived and have no tasks.
+    /// The number of jobs that have arrived and have no tasks.
     waiting: usize,
 }
 
@@ -175,6 +184,7 @@ impl Cluster {
                 self.records.apply(self.records.applied() + 1, &transaction);
                 inputs.push(Input::Committed);
             }
+
             for effect in decision.effects {
                 match effect {
                     Effect::Send { session, message } => inputs.extend(self.obey(session, message)),
@@ -212,7 +222,7 @@ impl Cluster {
             }
             CoordinatorMessage::Kill { task, reason } => {
                 let number = number(&task);
-                let at = self.jobs[number].tasks.iter().position(|it| it.1 == task)?;
+                let at = self.jobs[number].tasks.iter().position(|(_, id, _)| *id == task)?;
                 self.pause(number);
                 return Some(self.exit(number, at, ExitCause::Killed { reason }));
             }
@@ -225,7 +235,7 @@ impl Cluster {
         self.events.insert((self.now + after_ms, number, self.jobs[number].epoch, event));
     }
 
-    /// The job no longer computes.
+    /// Stops the job's computation, and cancels its scheduled events.
     fn pause(&mut self, number: usize) {
         let job = &mut self.jobs[number];
         job.epoch += 1;
@@ -246,7 +256,8 @@ impl Cluster {
         Input::WorkerMessage { session, message }
     }
 
-    /// The first `tasks` of a job report something. `None`: that they have started.
+    /// Sends `report` from the job's first `task_count` tasks. With `None`, the tasks report that
+    /// they have started.
     fn say(&mut self, number: usize, tasks: usize, report: Option<RankReport>) {
         for (session, task, _) in self.jobs[number].tasks.clone().into_iter().take(tasks) {
             let event = match report.clone() {
@@ -288,7 +299,7 @@ impl Cluster {
                     _ => RankReport::Stopped { step: Step(0), why: StopCause::Order },
                 };
                 self.say(number, usize::from(!is_program), Some(report));
-                // All at once, before the leader can start it again.
+                // Remove all tasks at once, before the leader can restart the job.
                 let all = 0..self.jobs[number].tasks.len();
                 let exits: Vec<_> =
                     all.map(|_| self.exit(number, 0, ExitCause::Completed)).collect();
@@ -312,13 +323,13 @@ pub fn request(project: String, command: Command) -> Input {
     Input::Command { caller: Caller { project, ..Caller::token("") }, command }
 }
 
-/// The request that gives the project with this number a quota.
+/// Returns the request that sets the numbered project's quota.
 pub fn project(number: usize, quota: serde_json::Value) -> Input {
     let name = format!("p{number}").parse().expect("a name");
     request(String::new(), Command::Apply(Apply::new("project", name, json!({ "queue": quota }))))
 }
 
-/// A leader whose workers never vanish.
+/// Returns a leader whose worker leases never expire.
 pub fn lasting_leader(records: &Records, now: Millis) -> Leader {
     let options = LeaderOptions {
         lease_ms: u64::MAX,
@@ -333,9 +344,10 @@ pub fn lasting_leader(records: &Records, now: Millis) -> Leader {
 }
 
 struct Measured {
-    /// The part of the GPUs that computes while jobs wait.
+    /// The fraction of GPUs that compute while jobs are waiting.
     busy: f64,
-    /// For the project that fares worst: what it gets of its quota while it has work for all of it.
+    /// The fraction of its quota that the worst-off project gets while it has enough work to fill
+    /// that quota.
     least_quota: f64,
 }
 
@@ -343,9 +355,19 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
     let (records, jobs) = (Records::default(), trace(setting));
     let arrivals = jobs.iter().enumerate().map(|(at, job)| (job.arrival_ms, at, 0, Event::Arrives));
     let (events, leader) = (arrivals.collect(), lasting_leader(&records, Millis(0)));
-    let (now, taken, starts, computing, wanted, waiting) = Default::default();
-    let mut cluster =
-        Cluster { leader, records, now, jobs, events, taken, starts, computing, wanted, waiting };
+    let mut cluster = Cluster {
+        leader,
+        records,
+        now: 0,
+        jobs,
+        events,
+        taken: BTreeSet::new(),
+        starts: 0,
+        computing: [0; PROJECTS.len()],
+        wanted: [0; PROJECTS.len()],
+        waiting: 0,
+    };
+
     for number in 0..setting.gpus / HOST_GPUS {
         let resources =
             HostResources { gpus: GpuList::Count(HOST_GPUS).gpus(), ..HostResources::default() };
@@ -356,6 +378,7 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
         let gpus = Some(setting.quota(number)).filter(|gpus| *gpus > 0);
         cluster.feed(project(number, json!({ "gpus": gpus })));
     }
+
     let (mut busy, mut queued, mut tick) = (0.0, 0.0, 0);
     let (mut got, mut due) = ([0.0; PROJECTS.len()], [0.0; PROJECTS.len()]);
     let last_arrival = cluster.jobs.last().map_or(0, |job| job.arrival_ms);
@@ -363,16 +386,19 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
         let next = time.min(tick);
         let passed = (next - cluster.now) as f64;
         cluster.now = next;
+
         if cluster.waiting > 0 {
             busy += passed * f64::from(cluster.computing.iter().sum::<u32>());
             queued += passed * f64::from(setting.gpus);
         }
-        // What a project borrows at one time does not make up for what it lacks at another.
+
+        // GPUs that a project borrows at one time do not make up for a shortfall at another.
         for (project, wanted) in cluster.wanted.into_iter().enumerate() {
             let quota = Some(setting.quota(project)).filter(|quota| *quota <= wanted).unwrap_or(0);
             got[project] += passed * f64::from(cluster.computing[project].min(quota));
             due[project] += passed * f64::from(quota);
         }
+
         if tick <= time {
             let starts = cluster.starts;
             cluster.feed(Input::Tick);
@@ -381,6 +407,7 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
             cluster.happen(number, event, has_quotas);
         }
     }
+
     let (mut waits, mut preemptions) = (Vec::new(), Vec::new());
     let (mut longest, mut widest) = ([0.0_f64; PROJECTS.len()], 0.0_f64);
     for (number, job) in cluster.jobs.iter().enumerate() {
@@ -393,10 +420,12 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
         waits.push(wait);
         preemptions.push(status.preemptions);
     }
+
     waits.sort_by(f64::total_cmp);
     let parts = got.iter().zip(due).filter(|(_, due)| *due > 0.0).map(|(got, due)| got / due);
     let parts: Vec<f64> = parts.collect();
     let busy = busy / queued;
+
     println!(
         "{}: {:.0} h in all, jobs arrive for {:.0} h and wait for {:.0} h; {:.1} % of the GPUs compute while jobs wait; the projects get {:.1?} % of their quotas\n  \
          hours in the queue: median {:.2}, mean {:.2}, 99 % {:.1}, longest of each project {longest:.1?}, with 32 GPUs or more {widest:.1}\n  \
@@ -430,6 +459,7 @@ fn large_trace() {
     let number = |name: &str, usual: u64| {
         std::env::var_os(name).map_or(usual, |it| it.to_string_lossy().parse().expect("a number"))
     };
+
     let (jobs, gpus) = (number("JOBS", 10_000) as usize, number("GPUS", 1_000) as u32);
     let setting = Setting { jobs, gpus, seed: number("SEED", 1), tick_ms: 60_000 };
     let found = play(setting, true);

@@ -1,4 +1,5 @@
-//! The online store in SQLite. Its file has no name, so it ends with the session, and no crash leaves a damaged one.
+//! The SQLite online store. The database file is unlinked right away, so it disappears with the
+//! session and a crash cannot leave a damaged file.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,8 @@ const SETUP: &str = "
     PRAGMA cache_size = -16384;
     CREATE TABLE records (id TEXT PRIMARY KEY, entry BLOB NOT NULL) WITHOUT ROWID;";
 
-/// Long work holds the outer lock alone, so the inner one never blocks a thread of the runtime for long.
+/// Long operations hold the outer lock exclusively, so the inner mutex never blocks a runtime
+/// thread for long.
 pub(crate) struct Embedded(Arc<RwLock<Mutex<Connection>>>);
 
 fn failed(error: impl std::fmt::Display) -> Error {
@@ -39,7 +41,8 @@ impl Embedded {
         .await
     }
 
-    /// A thread of its own takes longer than a few records do.
+    /// Runs `work` on the database. Small operations run inline, because switching threads would
+    /// take longer than they do.
     async fn run<T: Send + 'static>(
         &self,
         records: usize,
@@ -49,6 +52,7 @@ impl Embedded {
             let db = self.0.read().await;
             return work(&mut lock(&db)).map_err(failed);
         }
+
         let db = Arc::clone(&self.0).write_owned().await;
         compute(true, move || work(&mut lock(&db)).map_err(failed)).await
     }

@@ -1,4 +1,4 @@
-//! A client of RESP2, the protocol of Valkey and Redis.
+//! A client for RESP2, the protocol of Valkey and Redis.
 
 use std::io::{self, ErrorKind};
 use std::str::FromStr;
@@ -15,13 +15,13 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 
-/// Of one group.
+/// The most connections per feature group.
 const CONNECTIONS_MAX: usize = 4;
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
-/// No record and no message is longer.
+/// The longest accepted string. No record or error message is longer.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
-/// A server of Valkey or Redis: `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
+/// The address of a Valkey or Redis server: `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValkeyAddress {
     host: String,
@@ -33,7 +33,7 @@ pub struct ValkeyAddress {
 impl FromStr for ValkeyAddress {
     type Err = String;
 
-    /// The error does not repeat the text, which may have a password.
+    /// The error does not echo the input, which may contain a password.
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]".to_owned();
         let rest = match text.split_once("://") {
@@ -43,6 +43,7 @@ impl FromStr for ValkeyAddress {
             }
             _ => return Err(wrong()),
         };
+
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         let (host, database) = rest.split_once('/').unwrap_or((rest, ""));
@@ -53,6 +54,7 @@ impl FromStr for ValkeyAddress {
         if name.is_empty() {
             return Err(wrong());
         }
+
         let plain = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         Ok(Self {
             host: format!("{name}:{port}"),
@@ -67,12 +69,12 @@ impl FromStr for ValkeyAddress {
     }
 }
 
-/// The texts and numbers of an answer, without the nesting of its lists.
+/// The strings and numbers in a response, with nested arrays flattened.
 pub(super) type Reply = Vec<Option<Vec<u8>>>;
 
 type Connection = BufReader<TcpStream>;
 
-/// Connections to one server.
+/// A connection pool for one server.
 pub(super) struct Client {
     address: ValkeyAddress,
     idle: Mutex<Vec<Connection>>,
@@ -84,7 +86,7 @@ impl Client {
         Self { address, idle: Mutex::default(), room: Semaphore::new(CONNECTIONS_MAX) }
     }
 
-    /// Sends a command that is harmless to repeat.
+    /// Sends a command, which must be safe to repeat.
     pub(super) async fn call(&self, words: &[&[u8]]) -> Result<Reply> {
         let _room = self.room.acquire().await;
         let answered = timeout(ANSWER_WAIT, self.try_twice(words)).await;
@@ -94,13 +96,14 @@ impl Client {
 
     async fn try_twice(&self, words: &[&[u8]]) -> io::Result<Reply> {
         let idle = lock(&self.idle).pop();
-        // The server may have closed it meanwhile.
+        // The server may have closed the idle connection in the meantime.
         if let Some(mut connection) = idle
             && let Ok(reply) = ask(&mut connection, words).await
         {
             lock(&self.idle).push(connection);
             return Ok(reply);
         }
+
         let mut connection = self.connect().await?;
         let reply = ask(&mut connection, words).await?;
         lock(&self.idle).push(connection);
@@ -112,6 +115,7 @@ impl Client {
         let stream = TcpStream::connect(host.as_str()).await?;
         stream.set_nodelay(true)?;
         let mut connection = BufReader::new(stream);
+
         if let Some(password) = password {
             let user = if user.is_empty() { "default" } else { user.as_str() };
             ask(&mut connection, &[b"AUTH", user.as_bytes(), password.reveal().as_bytes()]).await?;
@@ -130,6 +134,7 @@ async fn ask(connection: &mut Connection, words: &[&[u8]]) -> io::Result<Reply> 
         request.extend_from_slice(word);
         request.extend_from_slice(b"\r\n");
     }
+
     connection.write_all(&request).await?;
     read(connection).await
 }
@@ -143,6 +148,7 @@ async fn read(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Reply> {
         (&mut *input).take(TEXT_BYTES_MAX).read_line(&mut line).await?;
         let whole = line.strip_suffix("\r\n").ok_or(ErrorKind::UnexpectedEof)?;
         let (kind, rest) = whole.split_at_checked(1).ok_or_else(foreign)?;
+
         match (kind, rest.parse::<u32>()) {
             ("-", _) => return Err(io::Error::other(rest.to_owned())),
             ("+" | ":", _) => reply.push(Some(rest.into())),
@@ -171,6 +177,7 @@ mod tests {
         let (host, user) = ("[::1]:7000".into(), "ann".into());
         assert_eq!(full, ValkeyAddress { host, user, password, database: 2 });
         assert_eq!("valkey://cache".parse::<ValkeyAddress>().expect("valid").host, "cache:6379");
+
         for wrong in
             ["cache:1", "rediss://:pw@cache", "redis://:pw@", "redis://:pw@a:b", "redis://a/b"]
         {
@@ -183,6 +190,7 @@ mod tests {
         let whole = b"*2\r\n$1\r\n0\r\n*3\r\n$4\r\na\r\nb\r\n$-1\r\n:7\r\n";
         let texts = [Some("0"), Some("a\r\nb"), None, Some("7")].map(|it| it.map(Vec::from));
         assert_eq!(read(&mut &whole[..]).await.expect("whole"), texts);
+
         for end in 0..whole.len() {
             assert!(read(&mut &whole[..end]).await.is_err(), "{end}");
         }

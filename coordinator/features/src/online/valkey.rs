@@ -1,7 +1,8 @@
 //! The online store in Valkey or Redis: one hash for each group.
 //!
-//! The hash also names the session that owns it, and its position in the journal. Every command checks both. So a former
-//! leader changes nothing, and a server that has lost data is noticed and filled again.
+//! The hash also stores the session that owns it and its journal position, and every command checks
+//! both. A deposed leader therefore changes nothing, and a server that has lost data is detected
+//! and refilled.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,7 +11,7 @@ use super::resp::{Client, Reply, ValkeyAddress};
 use crate::error::{Error, Result};
 use crate::journal::Edit;
 
-/// The field of a record is this and its id.
+/// A record's hash field is this prefix followed by its id.
 const RECORD: &str = "r:";
 const CLAIM: &str = "
     redis.call('HSET', KEYS[1], 'owner', ARGV[1])
@@ -19,7 +20,7 @@ const CLAIM: &str = "
 const CLEAR: &str = "
     redis.call('UNLINK', KEYS[1])
     return redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'position', '0')";
-/// Its arguments are the owner, the positions before and after, and pairs of fields and values.
+/// The arguments are the owner, the old and new positions, and field-value pairs.
 const APPLY: &str = "
     local head = redis.call('HMGET', KEYS[1], 'owner', 'position')
     if head[1] ~= ARGV[1] or (head[2] ~= ARGV[2] and head[2] ~= ARGV[3]) then return 0 end
@@ -52,7 +53,7 @@ impl Valkey {
         Ok(number(self.client.call(&[&start[..], arguments].concat()).await?.first()))
     }
 
-    /// Takes the hash from its former owner. Returns its position.
+    /// Takes over the hash from its previous owner, and returns its journal position.
     pub(super) async fn claim(&self) -> Result<u64> {
         let position = self.run(CLAIM, &[]).await?.unwrap_or(0);
         self.position.store(position, Ordering::SeqCst);
@@ -74,6 +75,7 @@ impl Valkey {
         for (id, entry) in edits {
             arguments.extend([format!("{RECORD}{id}").into_bytes(), entry.unwrap_or_default()]);
         }
+
         let arguments: Vec<&[u8]> = arguments.iter().map(Vec::as_slice).collect();
         if self.run(APPLY, &arguments).await? != Some(1) {
             return Err(Error::replaced());
@@ -88,6 +90,7 @@ impl Valkey {
         let mut words = Vec::from(["HMGET", &self.key, "owner", "position"].map(str::as_bytes));
         words.extend(fields.iter().map(String::as_bytes));
         let mut reply = self.client.call(&words).await?;
+
         let is_sound = reply.len() == 2 + ids.len()
             && reply[0].as_deref() == Some(self.owner.as_bytes())
             && number(reply.get(1)) >= Some(least);
@@ -101,8 +104,10 @@ impl Valkey {
         let (cursor, limit) = (cursor.to_string(), limit.to_string());
         let words = ["HSCAN", &self.key, &cursor, "COUNT", &limit].map(str::as_bytes);
         let reply = self.client.call(&words).await?;
-        // Afterwards, because a hash that is gone looks like the last page.
+
+        // Check ownership after the scan, because a missing hash looks like the last page.
         self.get(Vec::new()).await?;
+
         let next = number(reply.first()).ok_or_else(Error::replaced)?;
         let (mut texts, mut found) = (reply.into_iter().skip(1).flatten(), Vec::new());
         while let Some((field, entry)) = texts.next().zip(texts.next()) {

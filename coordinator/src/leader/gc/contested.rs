@@ -1,7 +1,9 @@
-//! Tells this cluster's checkpoints from others in a folder that two clusters of earlier releases may share.
+//! Identifies this cluster's checkpoints in a *contested* folder: one that was written by an
+//! earlier release and may be shared with another cluster.
 //!
-//! A checkpoint does not name its cluster, so it counts as ours only if a collection of this process has seen it in the
-//! records. Some of ours therefore stay: incomplete ones, and those that were dropped before a collection saw them.
+//! A checkpoint does not name its cluster, so it counts as ours only if a collection in this
+//! process has seen it in the records. Some of our checkpoints are therefore never deleted:
+//! incomplete ones, and those dropped from the records before a collection saw them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

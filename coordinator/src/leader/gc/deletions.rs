@@ -1,10 +1,11 @@
-//! Deletes what a removed record has in the store.
+//! Deletes the stored objects of removed records.
 //!
-//! The transaction that removes the record leaves a note, which stays until the objects are gone. So a new leader finishes what the
-//! former one has not, and a deletion outlasts an outage of the store.
+//! The transaction that removes a record also writes a *deletion marker*, which is kept until the
+//! objects are gone. A deletion therefore survives leader changes and store outages.
 //!
-//! The folder of an import is named after its content, so a client may fill it again meanwhile. A registration and a deletion of
-//! one folder therefore take turns, and the client then checks that its files are still there ([`store::complete_import`]).
+//! An imported model's folder is named after its content, so a client may upload to it during a
+//! deletion. Registration and deletion therefore lock the folder, and the client then checks that
+//! its files still exist ([`store::complete_import`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -20,21 +21,21 @@ use super::{GarbageCollector, Shared, delete_folder};
 use crate::leader::attempts::{AttemptError, retry};
 use crate::leader::leadership::Leadership;
 
-/// The kind of the notes. Their ids are the keys of the removed records.
+/// The record kind of deletion markers. A marker's id is the key of the removed record.
 const KIND: &str = "deletion";
-/// Pause before a deletion that has failed is tried again.
+/// How often failed deletions are retried.
 const REPEAT: Duration = Duration::from_secs(300);
-/// Notes that one transaction removes.
+/// The maximum number of markers that one transaction removes.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
 
-/// The deletions of this process, by their owners.
+/// Tracks this process's deletions by the key of the removed record.
 #[derive(Default)]
 pub(super) struct Deletions {
     running: Mutex<BTreeSet<RecordKey>>,
-    /// Those whose notes can go.
+    /// Finished deletions, whose markers can be removed.
     done: Mutex<BTreeSet<RecordKey>>,
     has_ended: Notify,
-    /// By the folders.
+    /// One lock for each folder in use.
     turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
 }
 
@@ -55,7 +56,7 @@ fn key(owner: &RecordKey) -> RecordKey {
     RecordKey::new(KIND, owner.to_string())
 }
 
-/// The note for an effect, if that is a deletion.
+/// Returns the write that creates a deletion marker, if the effect is a deletion.
 pub(crate) fn note_of(effect: &Effect) -> Option<Write> {
     let Effect::Delete { owner, workload, model } = effect else { return None };
     Some(Write::Put { key: key(owner), json: json!([workload, model]).to_string().into_bytes() })
@@ -64,15 +65,17 @@ pub(crate) fn note_of(effect: &Effect) -> Option<Write> {
 impl GarbageCollector {
     /// Carries out an [`Effect::Delete`].
     pub(crate) fn delete(&self, owner: RecordKey, workload: Name, model: Option<String>) {
-        self.begin(owner, (workload, model), false);
+        self.begin(owner, workload, model, false);
     }
 
-    /// Waits while a folder is being deleted. No deletion of it begins until the result is dropped.
+    /// Waits for any running deletion of the folder, and blocks new ones until the guard is
+    /// dropped.
     pub(crate) async fn hold(&self, folder: &str) -> OwnedMutexGuard<()> {
         self.0.deletions.turn(folder).await
     }
 
-    /// For a whole term: repeats the deletions that are still noted, and removes the notes of those that have ended.
+    /// Retries unfinished deletions and removes the markers of finished ones. Runs for the whole
+    /// term.
     pub(crate) async fn finish_deletions(self, leadership: Leadership) {
         let (own, mut repeat) = (&self.0.deletions, tokio::time::interval(REPEAT));
         loop {
@@ -80,9 +83,10 @@ impl GarbageCollector {
                 _ = repeat.tick() => self.repeat(),
                 () = own.has_ended.notified() => {}
             }
+
             let done = Vec::from_iter(std::mem::take(&mut *lock(&own.done)));
             for owners in done.chunks(FORGOTTEN_AT_ONCE) {
-                // Otherwise they are repeated, which does no harm.
+                // If this fails, the deletions run again, which is harmless.
                 let _ = leadership.forget(owners.iter().map(key).collect()).await;
             }
         }
@@ -94,21 +98,23 @@ impl GarbageCollector {
             let Some((kind, id)) = key.id.split_once('/') else { continue };
             let owner = RecordKey::new(kind, id);
             let is_running = lock(&self.0.deletions.running).contains(&owner);
-            if !is_running && let Ok(noted) = serde_json::from_slice(&found.json) {
-                self.begin(owner, noted, true);
+            if !is_running && let Ok((workload, model_folder)) = serde_json::from_slice(&found.json) {
+                self.begin(owner, workload, model_folder, true);
             }
         }
     }
 
-    fn begin(&self, owner: RecordKey, (workload, model): (Name, Option<String>), is_late: bool) {
+    fn begin(&self, owner: RecordKey, workload: Name, model: Option<String>, is_late: bool) {
         let shared = Arc::clone(&self.0);
         lock(&shared.deletions.running).insert(owner.clone());
+
         self.0.tasks.spawn(async move {
             let is_model = model.is_some();
             let mut folders = model.map_or_else(|| keys::owned(&workload).to_vec(), |it| vec![it]);
-            // That would be the whole store.
+            // An empty prefix would delete the whole store.
             folders.retain(|folder| !folder.trim_matches('/').is_empty());
-            // Never closed.
+
+            // The semaphore is never closed.
             let Ok(_slot) = shared.deletion_slots.acquire().await else { return };
             let mut is_done = true;
             for folder in folders {
@@ -119,9 +125,10 @@ impl GarbageCollector {
                         || is_model && shared.is_of_a_model(&folder).await?;
                     if is_used { Ok(()) } else { delete_folder(&shared, &folder).await }
                 };
-                // The reason is logged.
+                // `retry` logs the error.
                 is_done &= retry(&what, &shared.closing, delete).await.is_ok();
             }
+
             lock(&shared.deletions.running).remove(&owner);
             lock(&shared.deletions.done).extend(is_done.then_some(owner));
             shared.deletions.has_ended.notify_one();
@@ -130,7 +137,8 @@ impl GarbageCollector {
 }
 
 impl Shared {
-    /// Whether a new record has the id of the removed one, and so its folders. They go when that is deleted.
+    /// Returns whether a new record has taken the removed record's id, and with it its folders. The
+    /// folders are then deleted with the new record.
     async fn exists(&self, owner: &RecordKey) -> Result<bool, AttemptError> {
         let (records, owner) = ((self.records)(), owner.clone());
         let search = move || async move {

@@ -1,4 +1,5 @@
-//! Adopts a run of another cluster: checks that its owner is dead, copies its state to a new id, and queues it.
+//! Adopts another cluster's run: checks that the owning cluster is dead, copies the run's state to
+//! a new id, and queues it.
 //!
 //! The original is only read, so nothing is lost if its cluster comes back. The client repeats its request to see the
 //! progress. A new leader begins the adoption again.
@@ -24,7 +25,7 @@ use super::progress::Progress;
 use super::search;
 use crate::leader::leadership::Leadership;
 
-/// One adoption.
+/// One request to adopt a run, with the handles needed to execute it.
 pub(crate) struct Adoption {
     pub(crate) store: Store,
     pub(crate) records: Arc<Records>,
@@ -35,7 +36,7 @@ pub(crate) struct Adoption {
 }
 
 impl Adoption {
-    /// Starts the adoption unless it is under way, and returns its progress.
+    /// Starts the adoption unless it has already started, and returns its progress.
     pub(crate) fn poll(self) -> Result<AdoptProgress, Status> {
         let adoptions = Arc::clone(&self.leadership.adoptions);
         let mut known = lock(&adoptions.by_request_id);
@@ -58,6 +59,7 @@ impl Adoption {
         let key = keys::run_description(&self.request.name, &self.request.id);
         let original = search::read(&self.store, &key, &base.uri).await;
         let original = original.map_err(|error| self.refuse(error))?;
+
         if let Some(id) = self.adopted_by_former_leader() {
             let step = original.step();
             let generation = original.generation;
@@ -72,7 +74,7 @@ impl Adoption {
 
         let id = self.choose_id(&base.mark).await.map_err(|error| self.refuse(error))?;
         let result = self.copy_and_queue(original, &id, progress).await;
-        // After `Unavailable`, the record may have been committed all the same.
+        // After an `Unavailable` error, the record may still have been committed, so keep the copy.
         if result.as_ref().is_err_and(|status| status.code() != Code::Unavailable)
             && let Err(error) = self.store.delete_below(&keys::workload(&id), |_| false).await
         {
@@ -95,6 +97,7 @@ impl Adoption {
         if self.request.spec.kind() != kind {
             return Err(self.refuse(format!("the stored run is a {kind}")));
         }
+
         if let Spec::Job(job) = &self.request.spec
             && let Some((limit, step)) = job.stop.max_steps.zip(original.step())
             && limit < step.0
@@ -125,7 +128,7 @@ impl Adoption {
                 *last
             };
             let id = adopted_id(&self.request.name, mark, number);
-            // A former leader may have begun a copy with this id.
+            // A previous leader may have started a copy with this id.
             if !ownership::has_files(&self.store, &id).await? {
                 return Ok(id);
             }
@@ -157,7 +160,8 @@ impl Adoption {
     }
 }
 
-/// The checkpoints from which a run can continue, oldest first. Its description may lack the last ones.
+/// Returns the checkpoints from which a run can resume, oldest first. Also searches the store,
+/// because the run's description may lack the newest ones.
 async fn usable_checkpoints(
     store: &Store,
     run: &StoredRun,
@@ -171,7 +175,8 @@ async fn usable_checkpoints(
     Ok(run.checkpoints.iter().cloned().chain(by_step.into_values()).collect())
 }
 
-/// Copies the checkpoints and saved files of a run to `id`, and makes `run` name the copies. Returns warnings.
+/// Copies a run's checkpoints and saved files to `id`, and points `run` at the copies. Returns
+/// warnings.
 async fn copy_state(
     store: &Store,
     run: &mut StoredRun,
@@ -211,7 +216,8 @@ async fn copy_state(
         }
         run.generation = run.generation.max(checkpoint.generation);
     }
-    // A run that had checkpoints never starts from the beginning.
+
+    // A run that had checkpoints must not restart from scratch.
     if let Some(error) = first_damage.filter(|_| run.checkpoints.is_empty()) {
         return Err(error);
     }

@@ -1,7 +1,8 @@
-//! Keeps the description of each run in the store up to date, so that another cluster can continue it.
+//! Keeps an up-to-date JSON *description* of each run in the store, so that another cluster can
+//! resume the run.
 //!
-//! Descriptions are written after the commit, and no decision waits for them. A new leader writes those of all records in
-//! Raft again, because the former one may not have finished.
+//! Descriptions are written after the commit, and no decision waits for them. A new leader rewrites
+//! them for all runs in Raft, because the previous leader may not have finished.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,27 +25,28 @@ use super::ownership::is_foreign;
 use crate::leader::attempts::{AttemptError, in_time};
 use crate::raft_node::RaftHandle;
 
-/// The kinds of the records that are described.
+/// The record kinds that get a description.
 pub(crate) const RUN_KINDS: [&str; 2] = [KIND_JOB, KIND_COMMAND];
-/// The kind under which the deletion of a description is noted.
+/// The owner kind used in a description's deletion marker.
 const KIND_DESCRIPTION: &str = "description";
 const WRITES_AT_ONCE: usize = 16;
 const WRITE_WAIT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Longest time for which a client or a shutdown waits for descriptions.
+/// How long a client request or a shutdown waits for descriptions to be written.
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 
-/// The descriptions of one term.
+/// Writes run descriptions during one leader term.
 #[derive(Default)]
 pub(crate) struct Descriptions {
     /// The runs whose description may be outdated, each with the number of its changes.
     pending: watch::Sender<BTreeMap<RecordKey, u64>>,
-    /// The hash of the stored description of each unfinished run. Most changes of a record leave it as it is.
+    /// The hash of each unfinished run's stored description. Saves writes, since most record
+    /// changes do not affect the description.
     unfinished: Mutex<BTreeMap<RecordKey, blake3::Hash>>,
     is_failing: AtomicBool,
 }
 
-/// The runs that a transaction changes.
+/// Returns the keys of the runs that a transaction changes.
 pub(crate) fn changed_runs(writes: &[Write]) -> Vec<RecordKey> {
     let keys = writes.iter().filter_map(|write| match write {
         Write::Put { key, .. } | Write::Delete { key } => Some(key),
@@ -53,7 +55,8 @@ pub(crate) fn changed_runs(writes: &[Write]) -> Vec<RecordKey> {
     keys.filter(|key| RUN_KINDS.contains(&key.kind.as_str())).cloned().collect()
 }
 
-/// The deletion of a description, if `effect` deletes a run. `records` must still have the run.
+/// If `effect` deletes a run, returns the effect that deletes its description. `records` must still
+/// contain the run.
 pub(crate) fn deletion_for(records: &Records, effect: &Effect) -> Option<Effect> {
     let Effect::Delete { owner, workload, model: None } = effect else { return None };
     let (_, run) = records.read::<Workload<Spec>>(&owner.kind, &owner.id).ok()??;
@@ -65,7 +68,7 @@ pub(crate) fn deletion_for(records: &Records, effect: &Effect) -> Option<Effect>
 }
 
 impl Descriptions {
-    /// Notes that changes of these runs are committed.
+    /// Schedules these runs for an update. Call this after their changes are committed.
     pub(crate) fn mark_changed(&self, runs: Vec<RecordKey>) {
         self.pending.send_modify(|pending| {
             for run in runs {
@@ -74,12 +77,12 @@ impl Descriptions {
         });
     }
 
-    /// Whether the store describes a run of this cluster as unfinished.
+    /// Returns whether the store describes any run of this cluster as unfinished.
     pub(crate) fn has_unfinished(&self) -> bool {
         !lock(&self.unfinished).is_empty()
     }
 
-    /// Waits briefly until the store knows of the end of a run, if this record says that it has ended.
+    /// If `record` shows that the run has ended, waits briefly for its description to be written.
     pub(crate) async fn flush_if_ended(&self, key: &RecordKey, record: &[u8]) {
         let is_pending = self.pending.borrow().contains_key(key);
         let has_ended = |run: Workload<IgnoredAny>| run.status.phase.is_terminal();
@@ -88,11 +91,13 @@ impl Descriptions {
         }
     }
 
-    /// Waits briefly until the description of one run, or of all, is written.
+    /// Waits briefly for one run's description to be written, or for all of them if `run` is
+    /// `None`.
     pub(crate) async fn flush(&self, run: Option<&RecordKey>) {
         if self.is_failing.load(Ordering::Relaxed) {
             return;
         }
+
         let mut pending = self.pending.subscribe();
         let written = pending.wait_for(|pending| match run {
             Some(run) => !pending.contains_key(run),
@@ -141,6 +146,7 @@ impl Descriptions {
             Some(run) => self.write(store, raft, key, &run).await?,
             None => drop(lock(&self.unfinished).remove(key)),
         }
+
         self.pending.send_modify(|pending| {
             if pending.get(key) == Some(&change_count) {
                 pending.remove(key);
@@ -162,6 +168,7 @@ impl Descriptions {
         if stored_hash == Some(hash) {
             return Ok(());
         }
+
         let own = Ownership::of(&raft.records());
         if stored_hash.is_none()
             && in_time(WRITE_WAIT, is_foreign(store, own.as_ref(), &key.id)).await?
@@ -171,7 +178,8 @@ impl Descriptions {
 
         let object = keys::run_description(&run.name, &run.id);
         in_time(WRITE_WAIT, store.put(&object, json.into())).await?;
-        // The deletion of the run may have overtaken this write.
+
+        // The run may have been deleted during the write.
         let is_in_raft = raft.records().get_live(&key.kind, &key.id).is_some();
         if !is_in_raft && describe(raft, key)?.is_none() {
             in_time(WRITE_WAIT, store.delete(&object)).await?;
@@ -186,9 +194,9 @@ impl Descriptions {
     }
 }
 
-/// The present description of a run. `None`: it needs none, or was deleted.
+/// Returns a run's current description, or `None` if the run needs none or was deleted.
 fn describe(raft: &RaftHandle, key: &RecordKey) -> Result<Option<StoredRun>, AttemptError> {
-    // With a clone, `sound` reports only the archive errors of this call.
+    // Use a clone, so that the check below reports only archive errors from this call.
     let records = Records::clone(&raft.records());
     let found = records.read::<Workload<Spec>>(&key.kind, &key.id)?;
     let run = found.and_then(|(_, run)| stored_run::describe(&records, run));

@@ -1,4 +1,4 @@
-//! Writes the heartbeat by which other clusters tell that this one is alive.
+//! Writes a heartbeat to the store, which shows other clusters that this one is alive.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use crate::raft_node::RaftHandle;
 
 /// How often the leader checks whether a heartbeat is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A write that hangs is given up in time for another one within the time that others watch.
+/// Short enough to retry a hanging write before other clusters consider this one dead.
 const WRITE_WAIT: Duration = Duration::from_secs(10);
 const LAST_WRITE_WAIT: Duration = Duration::from_secs(1);
 
-/// Runs for a whole term.
+/// Writes heartbeats for the whole term.
 pub(crate) async fn run(store: Store, raft: RaftHandle, descriptions: Arc<Descriptions>) {
     loop {
         let is_busy = descriptions.has_unfinished();
@@ -40,7 +40,7 @@ pub(crate) async fn run(store: Store, raft: RaftHandle, descriptions: Arc<Descri
     }
 }
 
-/// Writes the last heartbeat before a shutdown, which often follows the end of a run at once.
+/// Writes a final heartbeat at shutdown, because a run has often ended just before.
 pub(crate) async fn write_last(store: &Store, records: &Records, descriptions: &Descriptions) {
     if let Err(error) =
         in_time(LAST_WRITE_WAIT, write(store, records, descriptions.has_unfinished())).await
@@ -55,12 +55,13 @@ async fn write(store: &Store, records: &Records, is_busy: bool) -> Result<(), St
     heartbeat.write(store, &base.mark).await
 }
 
-/// The folders that `cluster store delete` could not attribute to this cluster by their names.
+/// Returns this cluster's folders that `cluster store delete` cannot identify by name alone.
 fn own_folders(records: &Records) -> Vec<String> {
     let mut folders = Vec::new();
     if let Some(name) = journal::name(records) {
         folders.extend([keys::journal(&name), keys::queues(&name)]);
     }
+
     let archive = &records.head().folder;
     if !archive.is_empty() {
         folders.push(history::records::folder(archive));

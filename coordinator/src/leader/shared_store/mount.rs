@@ -1,10 +1,10 @@
-//! Tells a store that is not mounted yet from one that was emptied on purpose.
+//! Distinguishes a store that is not mounted yet from one that was emptied on purpose.
 
 use std::path::Path;
 
 use store::Store;
 
-/// The mount point of the file system that has the store, if that is a folder.
+/// Returns the mount point of the file system that holds the store, if the store is a local folder.
 pub(crate) fn mount_point(store: &Store) -> Option<String> {
     let folder = store.folder()?;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -13,7 +13,8 @@ pub(crate) fn mount_point(store: &Store) -> Option<String> {
     points.filter(|point| folder.starts_with(point)).max_by_key(String::len)
 }
 
-/// Whether the store now lies in the file system beneath its former mount point.
+/// Returns whether the store's previous mount is gone, so that its path now belongs to a parent
+/// file system.
 pub(crate) fn is_unmounted(store: &Store, former_point: &str) -> bool {
     mount_point(store)
         .is_some_and(|point| point != former_point && Path::new(former_point).starts_with(point))

@@ -1,4 +1,8 @@
-//! Asks the store what this cluster owns. `coordinator_core::ownership` has the rules.
+//! Queries a shared store for which objects this cluster owns. The rules are in
+//! `coordinator_core::ownership`.
+//!
+//! Each cluster identifies itself in the store with a random *marker*, from which the short *tag*
+//! in its workload ids is derived.
 
 use std::time::Duration;
 
@@ -14,12 +18,13 @@ use tracing::warn;
 use super::mount::mount_point;
 use crate::leader::attempts::in_time;
 
-/// Longest wait for the store when a cluster first uses it.
+/// Time limit for determining ownership when a cluster first uses a store.
 const JOIN_WAIT: Duration = Duration::from_secs(20);
-/// Longest wait for a claim. The workload then gets a numbered id.
+/// Time limit for claiming a name. After that, the workload gets a numbered id.
 pub(crate) const CLAIM_WAIT: Duration = Duration::from_secs(5);
 
-/// Finds this cluster's place in a store that is new to it. `None`: the records have it already.
+/// Determines what this cluster owns in a store that is new to it. Returns `None` if that is
+/// already recorded.
 pub(crate) async fn determine(store: &Store, uri: &str, records: &Records) -> Option<Ownership> {
     let known = Ownership::of(records);
     if known.as_ref().is_some_and(|known| known.store_uri == uri) {
@@ -30,7 +35,7 @@ pub(crate) async fn determine(store: &Store, uri: &str, records: &Records) -> Op
     let has_history = records.count(KIND_NAME) > 0
         || KINDS.iter().any(|kind| kind.hooks().keeps_sources && records.count(kind.name()) > 0)
         || !records.head().segments.is_empty();
-    // A cluster that has used its tag cannot have written the objects without one.
+    // A cluster that tags its ids cannot have written the untagged objects.
     let has_untagged_history = has_history && known.is_none_or(|known| known.is_first);
     let has_written_here = has_untagged_history && base.uri == uri.trim_end_matches('/');
 
@@ -73,6 +78,7 @@ async fn read_from_store(
              their runs, and `cluster resume NAME` continues one"
         );
     }
+
     Ok(Ownership {
         mark: mark.to_owned(),
         store_uri: uri.to_owned(),
@@ -82,7 +88,8 @@ async fn read_from_store(
     })
 }
 
-/// Claims a name as the id of a new workload. False if it is taken, or if the store does not answer.
+/// Claims a name as the id of a new workload. Returns `false` if the name is taken or the store
+/// does not respond.
 pub(crate) async fn claim(store: &Store, records: &Records, name: &Name) -> bool {
     let Some(own) = Ownership::of(records) else { return false };
     let claimed = in_time(CLAIM_WAIT, ownership::claim_id(store, &own.mark, name)).await;
@@ -92,7 +99,8 @@ pub(crate) async fn claim(store: &Store, records: &Records, name: &Name) -> bool
     })
 }
 
-/// Whether another cluster has claimed the id of one of our workloads, as after a mistake in `store.uri`.
+/// Returns whether another cluster has claimed one of our workload ids, for example because
+/// `store.uri` is wrong.
 pub(crate) async fn is_foreign(
     store: &Store,
     own: Option<&Ownership>,
@@ -103,11 +111,11 @@ pub(crate) async fn is_foreign(
     Ok(ownership::id_owner(store, id).await?.is_some_and(|owner| owner != own.mark))
 }
 
-/// Whether another cluster may have files below the id of one of our workloads. Earlier releases claimed no ids, so two of
-/// their clusters could both use one.
+/// Returns whether another cluster may have files under one of our workload ids. Earlier releases
+/// did not claim ids, so two clusters could use the same one.
 ///
 /// # Errors
-/// Fails if the claims or the marks of clusters cannot be read from the store.
+/// Fails if the claims or cluster markers cannot be read from the store.
 pub async fn is_contested(
     store: &Store,
     own: Option<&Ownership>,
@@ -119,13 +127,14 @@ pub async fn is_contested(
         return Ok(false);
     }
 
-    // A cluster of db08755 has a mark even before its upgrade. Those of earlier releases are invisible until theirs.
+    // A cluster running db08755 has a marker even before it is upgraded. Older clusters are
+    // invisible until they are upgraded.
     let has_older_cluster =
         own.has_unowned_objects && !ownership::other_clusters(store, &own.mark).await?.is_empty();
     Ok(has_older_cluster || ownership::has_other_upgraded(store, &own.mark).await?)
 }
 
-/// Whether other clusters may need the objects that all share, such as source folders.
+/// Returns whether other clusters may need the store's common objects, such as source folders.
 pub(crate) async fn is_shared(store: &Store, own: Option<&Ownership>) -> Result<bool, StoreError> {
     let Some(own) = own else { return Ok(false) };
     Ok(own.has_unowned_objects || !ownership::other_clusters(store, &own.mark).await?.is_empty())

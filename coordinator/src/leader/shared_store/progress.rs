@@ -1,4 +1,4 @@
-//! What a leader remembers of its adoptions between two requests of a client.
+//! Tracks the progress of adoptions (taking over another cluster's run) between a client's polls.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -7,13 +7,13 @@ use api::protocol::stored::AdoptProgress;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// The answer to the next request about one adoption.
+/// Holds an adoption's latest status, which the next poll returns.
 pub(super) type Progress = watch::Sender<Result<AdoptProgress, Status>>;
 
-/// The adoptions of one term.
+/// The adoptions started during one leader term.
 #[derive(Default)]
 pub(crate) struct Adoptions {
     pub(super) by_request_id: Mutex<BTreeMap<String, Progress>>,
-    /// The number in the last id that was chosen.
+    /// The number in the most recently chosen run id.
     pub(super) last_number: Mutex<u64>,
 }

@@ -1,4 +1,4 @@
-//! Finds the runs in the store of which this cluster has no record.
+//! Finds runs that are described in the store but have no record in this cluster.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -17,14 +17,13 @@ use store::{Store, StoreError, keys, ownership, with_retries};
 use super::descriptions::RUN_KINDS;
 use crate::leader::attempts::{AttemptError, in_time};
 
-/// Most descriptions that one search reads.
 const RUNS_MAX: usize = 1_000;
 const READS_AT_ONCE: usize = 32;
 const DESCRIPTION_BYTES_MAX: u64 = 64 << 20;
-/// Longest listing. Clients wait only a little longer.
+/// Slightly shorter than the client's own timeout.
 const LIST_WAIT: Duration = Duration::from_secs(15);
 
-/// The stored runs that a filter selects and the caller may see.
+/// Returns the stored runs that match `filter` and that the caller may see.
 pub(crate) async fn find(
     store: &Store,
     records: &Records,
@@ -77,7 +76,7 @@ fn has_record(records: &Records, id: &Name) -> bool {
     RUN_KINDS.iter().any(|kind| records.get(kind, id.as_str()).is_some())
 }
 
-/// The keys of the selected descriptions without a record, most recently written first.
+/// Returns the keys of matching descriptions that have no record, most recently written first.
 async fn unknown_runs(
     records: Records,
     mut listed: Vec<(String, u64)>,
@@ -98,7 +97,8 @@ async fn unknown_runs(
     store::off_runtime(select).await
 }
 
-/// Reads a description. If the store was copied to `store_uri` since, its addresses follow.
+/// Reads a run description. If the store has since been copied to `store_uri`, rewrites the URIs in
+/// the description.
 pub(crate) async fn read(
     store: &Store,
     key: &str,

@@ -1,4 +1,5 @@
-//! What a leader does before its first decision.
+//! Starts a leader term. Before the first decision, the leader migrates the records, finishes any
+//! restore from a backup, and checks whether the store has moved.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,11 +20,11 @@ use crate::leader::shared_store::ownership;
 use crate::leader::tasks::Tasks;
 use crate::raft_node::{ProposeError, RaftHandle};
 
-/// Pause before the next term, if a store that may have moved does not answer.
+/// The delay before the next term if a store that may have moved does not respond.
 const STORE_PAUSE: Duration = Duration::from_secs(1);
 
 impl Term {
-    /// Begins a term.
+    /// Prepares the records and starts the term's background tasks.
     pub(crate) async fn begin(
         options: TermOptions,
         leadership: Leadership,
@@ -33,11 +34,13 @@ impl Term {
         let raft_term = status.borrow().term;
         let mut records = begin_epoch(&options.raft, &epoch).await?;
         check_index(&options, &records).await?;
+
         let migrated = migrate(&records).map_err(|error| TermEnded::Unreadable(error.to_string()));
         let default = experiment::create_default(&records, Millis(api::now_ms()));
         for transaction in migrated?.0.into_iter().chain(default) {
             prepare(&options.raft, &mut records, transaction).await?;
         }
+
         if let Some(restored) = Restored::of(&records) {
             let skips = restored.skip_time(&records, Millis(api::now_ms()));
             let mut last = Appender::new(&records).restored(&records, &restored.backup);
@@ -47,15 +50,18 @@ impl Term {
                 prepare(&options.raft, &mut records, transaction).await?;
             }
         }
+
         if options.is_active {
             follow_store(&options, &leadership, &mut records).await?;
         }
+
         let clock = Clock::start();
         let now = clock.now();
         let leader = Leader::new(options.leader.clone(), options.node, &records, now);
         if let Some(cause) = leader.unreadable() {
             return Err(TermEnded::Unreadable(cause.to_owned()));
         }
+
         if options.is_active {
             options.gc.take_over();
             let deletions = options.gc.clone().finish_deletions(leadership.clone());
@@ -63,6 +69,7 @@ impl Term {
             options.audit_log.lead(leadership.clone());
             tokio::spawn(options.archiver.clone().run(leadership.clone()));
         }
+
         Ok(Self {
             leader,
             clock,
@@ -103,7 +110,8 @@ async fn check_index(options: &TermOptions, records: &Records) -> Result<(), Ter
     Ok(checked.map(drop).map_err(|error| coordinator_core::Unavailable(error.to_string()))?)
 }
 
-/// Before any decision, so that none uses a former store.
+/// Updates the records for the configured store. Must run before any decision, so that none refers
+/// to a previous store.
 async fn follow_store(
     options: &TermOptions,
     leadership: &Leadership,
@@ -119,6 +127,7 @@ async fn follow_store(
             base
         }
     };
+
     let transactions =
         match crate::moving::follow(records, base, (store, uri), &leadership.over).await {
             Ok(transactions) => transactions,
@@ -130,6 +139,7 @@ async fn follow_store(
     for transaction in transactions {
         prepare(&options.raft, records, transaction).await?;
     }
+
     if let Some(ownership) = ownership::determine(store, uri, records).await {
         let transaction = Transaction { writes: vec![ownership.write()], ..Transaction::default() };
         prepare(&options.raft, records, transaction).await?;

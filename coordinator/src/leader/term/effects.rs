@@ -1,4 +1,4 @@
-//! Carries out the effects of decisions that are committed.
+//! Executes the effects of committed decisions.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use crate::leader::hub_tokens;
 use crate::leader::shared_store::ownership;
 use crate::rpc::identity;
 
-/// Whether it starts a replica that must be told the folder of its queue, which needs a name first.
+/// Returns whether the effect starts an asynchronous replica. Such a replica needs its queue
+/// folder, which must be assigned first.
 pub(super) fn starts_queue(effect: &Effect) -> bool {
     let Effect::Send { message: CoordinatorMessage::Start { assignment, .. }, .. } = effect else {
         return false;
@@ -29,7 +30,7 @@ pub(super) fn starts_queue(effect: &Effect) -> bool {
 }
 
 impl Term {
-    /// `version`: that of the records that were written with the effect.
+    /// Executes an effect. `version` is the version of the records that were committed with it.
     pub(super) fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
         match effect {
             Effect::Send { session, message } => self.send(session, message)?,
@@ -66,6 +67,7 @@ impl Term {
         Ok(())
     }
 
+    /// Fills in a message's tenant and secrets, and sends it to a worker.
     pub(super) fn send(
         &mut self,
         session: SessionId,
@@ -80,6 +82,7 @@ impl Term {
             {
                 serve.queue = crate::queues::folder_of(self.options.raft.clone(), &task.workload);
             }
+
             coordinator_core::hub_tokens::add_secrets(assignment);
             let generation = assignment.generation();
             let mut secret = || self.secrets.of(&task.workload, generation);
@@ -89,20 +92,24 @@ impl Term {
                 Assignment::Serve(_) => {}
             }
         }
+
         if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
             &mut message
         {
             regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
         }
+
         let Some(handle) = self.sessions.get(&session) else {
             debug!(session = session.0, "dropped an order for a closed session");
             return Ok(());
         };
+
         if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message {
-            // Its session is about to be closed.
+            // A worker with an invalid identity is about to have its session closed.
             let Ok(worker) = identity::label(handle.claim.as_ref(), &self.records) else {
                 return Ok(());
             };
+
             let find = |kind| self.records.get_live(kind, task.workload.as_str());
             let found = Spec::KINDS.into_iter().find_map(find);
             let found =
@@ -113,16 +120,18 @@ impl Term {
                 let name = handle.claim.as_ref().map(|claim| &claim.worker);
                 tenant.grant = crate::http::store_keys::grant(keys, task, assignment, name);
             }
+
             let project = tenant.as_ref().map(|it| it.project.as_str());
             let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);
             *secrets = Some(Box::new(made));
             handle.claim.iter().for_each(|claim| claim.give(&task.workload));
         }
+
         handle.send(message);
         Ok(())
     }
 
-    /// Claims the names that the last decision has asked for. The answers come back as inputs.
+    /// Claims the names that the last decision requested. The results come back as inputs.
     pub(super) fn start_claims(&mut self) {
         for name in self.leader.take_claim_requests() {
             let store = self.options.flight_logs.store.clone();
@@ -135,7 +144,8 @@ impl Term {
         }
     }
 
-    /// Ends the sessions of workers whose identity no longer holds. Their tasks are lost when their leases end.
+    /// Closes the sessions of workers whose identity is no longer valid. Their tasks count as lost
+    /// when their leases expire.
     pub(super) fn close_revoked(&mut self) {
         let records = &self.records;
         self.sessions.retain(|_, handle| {
@@ -144,13 +154,14 @@ impl Term {
         });
     }
 
-    /// Compares the flight logs of a gang that hangs. The result comes back as an input.
+    /// Compares the flight logs of a hanging job's ranks. The result comes back as an input.
     fn diagnose(&self, job: Name, generation: Generation) {
         let records = self.options.raft.records();
         let read = |kind| records.read::<Workload<Spec>>(kind, job.as_str()).ok().flatten();
         let Some((_, record)) = Spec::KINDS.into_iter().find_map(read) else {
             return;
         };
+
         let (flight_logs, leadership) =
             (Arc::clone(&self.options.flight_logs), self.leadership.clone());
         tokio::spawn(async move {
@@ -164,7 +175,8 @@ impl Term {
                     }
                     Err(status) => (None, format!("no flight logs: {}", status.message())),
                 };
-            // The rank is killed after this.
+
+            // Capture the suspect rank's stacks now, because it is killed afterwards.
             let dumps = match suspect {
                 None => Ok(Vec::new()),
                 only => flight_logs.ask_stacks(&leadership, &job, generation, only, true).await,
@@ -173,7 +185,8 @@ impl Term {
             if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
                 text = format!("{text}; its {innermost}");
             }
-            // If the term has ended, the next leader compares them again.
+
+            // If the term has ended, the next leader repeats the diagnosis.
             leadership.tell(Input::Diagnosed { job, generation, suspect, text }).await;
         });
     }
@@ -192,6 +205,7 @@ impl Term {
                 leadership.feeds.publish(&job, note, None);
                 Vec::<CheckpointFact>::new()
             });
+
             // If the term has ended, the next leader searches again.
             leadership.tell(Input::Adopted { job, generation, facts }).await;
         });

@@ -1,18 +1,21 @@
-//! How far the leader is behind its inputs. That time must not count against leases: heartbeats wait among these inputs,
-//! and workers that are given up connect again, which makes the queue longer still.
+//! Measures how far the leader is behind its input queue. That time must not count against worker
+//! leases: heartbeats wait in the same queue, and expired workers reconnect, which makes the queue
+//! even longer.
 
 use std::time::Duration;
 
 use coordinator_core::Millis;
 
-/// A leader that is this far behind counts as paused. It reads nothing while a commit is that slow.
+/// A leader that is this far behind counts as paused. The leader also stops reading inputs while a
+/// commit takes this long.
 pub(super) const AWAY: Duration = Duration::from_millis(500);
 
 pub(super) struct Lag {
-    /// Until when all inputs were read, or the leader was told that they were not.
+    /// All inputs before this time have been read, or their delay has been reported to the core.
     read: Millis,
-    /// A later time, and how many of the inputs that waited then are left.
+    /// When the queue length was last sampled.
     marked: Millis,
+    /// How many of the inputs that were queued at `sampled_at` are still unread.
     left: usize,
 }
 
@@ -21,7 +24,7 @@ impl Lag {
         Self { read: now, marked: now, left: 0 }
     }
 
-    /// An input is read, or there is none. So many others are `waiting`.
+    /// Records a poll of the input queue, which still holds `queue_len` inputs.
     pub(super) fn reads(&mut self, now: Millis, waiting: usize) {
         self.left = self.left.saturating_sub(1).min(waiting);
         if self.left == 0 && self.excess(now).is_none() {
@@ -30,7 +33,7 @@ impl Lag {
         }
     }
 
-    /// The milliseconds of which the leader must be told before its next decision.
+    /// Returns the pause to report to the core before its next decision, and resets the lag.
     pub(super) fn take(&mut self, now: Millis) -> Option<u64> {
         self.excess(now).inspect(|_| self.read = now)
     }
@@ -44,7 +47,7 @@ impl Lag {
 mod tests {
     use super::*;
 
-    /// What is excused of six seconds, in which each input takes `step` milliseconds.
+    /// Returns the total pause reported over six seconds, if each input takes `input_ms`.
     fn excused(step: usize, waiting: usize) -> u64 {
         let mut lag = Lag::new(Millis(0));
         let each = (0..=6_000).step_by(step).map(Millis).filter_map(|now| {

@@ -1,4 +1,4 @@
-//! Which files of its folder are the code of a step, and which packages it finds.
+//! Determines which source files and Python packages a pipeline step depends on, for its cache key.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,39 +13,40 @@ use store::{Entry, Store, StoreError, Tree};
 
 use super::FILE_BYTES_MAX;
 
-/// A larger file is not searched for paths and addresses.
+/// Larger files are not searched for paths and URIs.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
-/// How the names of scripts and settings end. Others are searched only if they have no ending.
+/// The extensions of scripts and config files. Only these and files without an extension are
+/// searched.
 const TEXTS: [&str; 19] = [
     "R", "bash", "cfg", "conf", "env", "ini", "ipynb", "jl", "js", "json", "pl", "py", "r", "rb",
     "sh", "sql", "toml", "yaml", "yml",
 ];
-/// So many of them are searched for one step.
 const TEXTS_MAX: usize = 500;
 
-/// The files of a source folder, by their paths.
+/// An index of an uploaded source folder's files, by path.
 #[derive(Default)]
 pub(super) struct Code {
-    /// The hash of each, or the target of a link.
+    /// Each file's hash, or a symlink's target.
     digests: BTreeMap<String, String>,
-    /// The keys of Python's files in the store.
+    /// The store keys of the Python files.
     scripts: BTreeMap<String, String>,
-    /// The same for all scripts and settings.
+    /// The store keys of all scripts and config files.
     texts: BTreeMap<String, String>,
-    /// What has been read, by its key.
+    /// File contents by store key.
     read: RefCell<BTreeMap<String, Rc<str>>>,
 }
 
-/// The part of a folder that is the code of a step.
+/// Selects the files in a source folder that count as a step's code.
 pub(super) struct Chosen {
-    /// Absent: all but `others`.
+    /// The paths to include, or `None` for everything except `excluded`.
     pub(super) only: Option<Vec<String>>,
-    /// What is no code, unless the step names it.
+    /// Paths that are not code, unless the step names them.
     pub(super) others: Vec<String>,
 }
 
 impl Chosen {
-    /// `only`: what the step lists. The paths that its action names count in any case.
+    /// `included` is the step's own `code` list. Paths mentioned in the step's action are always
+    /// included.
     pub(super) fn new(only: Option<&Vec<String>>, not_code: &[String], action: &Value) -> Self {
         let named = paths_in(action, false);
         let is_named = |place: &&String| named.iter().any(|it| Path::new(it).starts_with(place));
@@ -60,7 +61,7 @@ impl Chosen {
         }
     }
 
-    /// Whether only the step's `code` keeps a file out.
+    /// Returns whether a file is excluded only because the step's `code` list omits it.
     pub(super) fn leaves_out(&self, path: &str) -> bool {
         !self.has(path) && !is_among(path, &self.others)
     }
@@ -73,13 +74,15 @@ fn is_among(path: &str, places: &[String]) -> bool {
 impl Code {
     pub(super) async fn read(store: &Store, source: &SourceId) -> Result<Self, StoreError> {
         let (tree, mut code) = (Tree::of_source(store, source).await?, Self::default());
-        // The code of a step can be a link to files that it does not name.
+
+        // Follow symlinks, since a step's code can link to files that it does not name.
         let followed = tree.without_links().0;
         for (path, entry) in tree.entries.iter().chain(&followed.entries) {
             let digest = match entry {
                 Entry::File(file) => {
                     let is_script = path.ends_with(".py") && file.bytes > 0;
                     code.scripts.extend(is_script.then(|| (path.clone(), file.key.clone())));
+
                     let ending = Path::new(path).extension();
                     if (1..=TEXT_BYTES_MAX).contains(&file.bytes)
                         && ending.is_none_or(|ending| TEXTS.iter().any(|it| ending == *it))
@@ -99,15 +102,17 @@ impl Code {
             };
             code.digests.insert(path.clone(), digest);
         }
+
         Ok(code)
     }
 
-    /// The chosen paths with their digests. That of a link out of the folder is its target.
+    /// Returns the selected paths with their digests. For a symlink that leaves the folder, the
+    /// digest is its target.
     pub(super) fn of(&self, chosen: &Chosen) -> Vec<(&String, &String)> {
         self.digests.iter().filter(|(path, _)| chosen.has(path)).collect()
     }
 
-    /// The paths at which two folders differ.
+    /// Returns the paths at which two folders differ.
     pub(super) fn differences<'a>(&'a self, other: &'a Self) -> BTreeSet<&'a str> {
         let paths = self.digests.keys().chain(other.digests.keys());
         paths
@@ -116,7 +121,7 @@ impl Code {
             .collect()
     }
 
-    /// Adds the modules of the folder that the chosen scripts import, directly or not.
+    /// Extends the filter with the local modules that its Python files import, transitively.
     pub(super) async fn add_imports(
         &self,
         store: &Store,
@@ -131,7 +136,8 @@ impl Code {
         Ok(())
     }
 
-    /// The scripts and settings that a step starts, those that they name or import, and so on, with their paths.
+    /// Returns the path and content of each script or config file reachable from a step's entry
+    /// points, through imports or file names.
     pub(super) async fn texts(
         &self,
         store: &Store,
@@ -147,8 +153,9 @@ impl Code {
             if text.contains('\0') {
                 continue;
             }
+
             self.add_modules(path, &text, &mut reached);
-            // Its folder may stand anywhere else in the text.
+            // Match on the file name alone, since its folder may appear elsewhere in the text.
             let words = text.split(|it: char| !it.is_alphanumeric() && !"._-".contains(it));
             let words = BTreeSet::from_iter(words.filter(|word| word.contains('.')));
             let is_named =
@@ -163,13 +170,14 @@ impl Code {
         if let Some(text) = self.read.borrow().get(key) {
             return Ok(Rc::clone(text));
         }
+
         let text: Rc<str> =
             String::from_utf8_lossy(&store.get_bounded(key, FILE_BYTES_MAX).await?).into();
         self.read.borrow_mut().insert(key.to_owned(), Rc::clone(&text));
         Ok(text)
     }
 
-    /// Adds the modules of the folder that the script at `path` imports.
+    /// Adds the local modules that the script at `path` imports.
     fn add_modules(&self, path: &str, script: &str, only: &mut Vec<String>) {
         for module in imports(script) {
             // Any folder may be in the search path.
@@ -188,13 +196,15 @@ impl Code {
     }
 }
 
-/// The first parts of the modules that a script imports. That of `from . import a` is empty.
+/// Returns the top-level names of the modules that a script imports. The name is empty for
+/// `from . import a`.
 fn imports(script: &str) -> BTreeSet<&str> {
     static IMPORT: LazyLock<Regex> = LazyLock::new(|| {
         let import =
             r"(?m)(?:^|[;:])[ \t]*(?:from[ \t]+([\w.]+)[ \t]+import\b|import[ \t]+([^;#\n]+))";
         Regex::new(import).expect("a valid expression")
     });
+
     let lists =
         IMPORT.captures_iter(script).filter_map(|it| Some(it.get(1).or(it.get(2))?.as_str()));
     let names =
@@ -202,8 +212,8 @@ fn imports(script: &str) -> BTreeSet<&str> {
     names.filter_map(|name| name.trim_start_matches('.').split('.').next()).collect()
 }
 
-/// The words of a resolved action that may be paths in its folder, as in `--config=a.yaml`, `sh -c './a.sh; ./b.sh'` or
-/// `python -m lib.train`.
+/// Returns the words in a resolved action that may be source paths, as in `--config=a.yaml`,
+/// `sh -c './a.sh; ./b.sh'` or `python -m lib.train`.
 fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
     const WITH_PATHS: [&str; 5] = ["argv", "environment", "image", "python", "space"];
     match value {
@@ -211,10 +221,10 @@ fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
             let words = text.split(|it: char| it.is_whitespace() || "=,:;&|<>()'\"".contains(it));
             let words = words.chain([text.as_str()]).map(|word| word.trim_start_matches("./"));
             let forms = |word: &str| {
-                // A pattern stands for all of its folder.
+                // A glob pattern selects its whole folder.
                 let fixed = word
                     .find(['*', '?'])
-                    .map(|at| word[..at].rsplit_once('/').map_or("", |it| it.0));
+                    .map(|at| word[..at].rsplit_once('/').map_or("", |(folder, _)| folder));
                 let module = word.replace('.', "/");
                 let package =
                     module.split('/').next().filter(|_| !word.contains('/')).unwrap_or_default();
@@ -231,7 +241,7 @@ fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
     }
 }
 
-/// The packages with their versions in the Python environment that a shell has activated.
+/// Returns the packages, with versions, in the shell's active Python environment.
 pub(super) fn packages(shell: &BTreeMap<String, String>) -> BTreeSet<String> {
     let inside = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
     let active = ACTIVE_ENVIRONMENT.iter().filter_map(|name| shell.get(*name));

@@ -1,8 +1,10 @@
-//! The files that a step names in its arguments, variables and scripts. Nothing says whether its program reads or writes them.
+//! Tracks a step's *named files*: those mentioned in its arguments, variables and scripts. We
+//! cannot know whether the step reads or writes them.
 //!
-//! So they are no part of the key. A result is used while they are as the step has left them, and it is only kept if those
-//! that were there before have stayed the same. Only a log to which the step has added may go on growing:
-//! any other file may have grown because a producer has added rows.
+//! Named files are therefore not part of the cache key. A result is cached only if the files that
+//! existed before the step are unchanged, and is reused only while they stay as the step left them.
+//! The exception is a log that the step appended to, which may keep growing. Any other file may
+//! have grown because a producer added rows.
 
 use std::fs::File;
 use std::io::Read;
@@ -15,20 +17,22 @@ use store::digest_channel;
 
 use super::Content;
 
-/// A larger file is not taken for a log.
+/// Larger files are never treated as logs.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 impl Content {
-    /// Notes what is at the named addresses before the step runs.
+    /// Records the digests of the named files before the step runs.
     pub(super) async fn look_at_named(&self, inputs: &mut Inputs) -> Result<(), String> {
         let beside = Vec::from_iter(inputs.data.iter().filter_map(folder_of_marker));
         beside.into_iter().for_each(|(uri, is_guess)| inputs.name(uri, is_guess));
+
         let mut at = 0;
         while let Some(mut named) = inputs.named.get(at).cloned() {
             let is_foreign = confined::check(&Address::Read(named.uri.clone())).is_err();
             if is_foreign && !named.is_guess {
                 return Err(format!("{} is not in a bucket or a folder of its project", named.uri));
             }
+
             // The cluster's own files change all the time.
             let store = Path::new(&self.section.uri);
             if is_foreign || (named.is_guess && store.starts_with(&named.uri)) {
@@ -36,8 +40,9 @@ impl Content {
                 inputs.named.remove(at);
                 continue;
             }
+
             named.digest = match self.state(&named).await {
-                // It may be an example in a text of help.
+                // A path in the code may just be an example in a help text.
                 Err(_) if named.is_in_code => {
                     inputs.leave_out(shown(&named.uri).to_owned());
                     inputs.named.remove(at);
@@ -45,6 +50,7 @@ impl Content {
                 }
                 state => state?,
             };
+
             if let Some((uri, is_guess)) = folder_of_marker(&named) {
                 inputs.name(uri, is_guess);
             }
@@ -54,13 +60,15 @@ impl Content {
         Ok(())
     }
 
-    /// Notes what is there after it has run. The error says why its result cannot be kept.
+    /// Records the digests of the named files after the step has run. The error explains why its
+    /// result cannot be cached.
     pub(super) async fn settle_named(&self, inputs: &mut Inputs) -> Result<(), String> {
         for named in &mut inputs.named {
             let now = self.state(named).await?;
             if now.is_empty() && !named.is_guess {
                 return Err(format!("the leader finds nothing at {}", named.uri));
             }
+
             named.is_written = now != named.digest;
             if named.is_written && !named.digest.is_empty() && !has_grown(named) {
                 return Err(format!("{} has changed while it ran", shown(&named.uri)));
@@ -70,18 +78,20 @@ impl Content {
         Ok(())
     }
 
-    /// Returns the first address of a result at which something has changed. `now`: the inputs of this run.
+    /// Returns the first named file that has changed since a result was cached.
     pub(super) async fn changed_named(
         &self,
         inputs: &mut Inputs,
         now: &Inputs,
     ) -> Result<Option<String>, String> {
-        // Such as the folder of a marker that an earlier step has written again.
+        // A newly named file counts as a change, such as the folder of a marker that an earlier
+        // step rewrote.
         if let Some(new) =
             now.named.iter().find(|new| inputs.named.iter().all(|it| it.uri != new.uri))
         {
             return Ok(Some(shown(&new.uri).to_owned()));
         }
+
         for named in inputs.named.clone() {
             let (is_same, uri) = (self.state(&named).await? == named.digest, shown(&named.uri));
             if !(is_same || (named.is_written && has_grown(&named))) {
@@ -94,17 +104,19 @@ impl Content {
         Ok(None)
     }
 
-    /// Empty if nothing is there. That of a single file begins with its size and a space.
+    /// Returns a named file's digest, or an empty string if it does not exist. A single file's
+    /// digest starts with its size and a space.
     async fn state(&self, named: &Data) -> Result<String, String> {
         let Some(path) = named.uri.strip_prefix("file://") else { return self.digest(named).await };
         confined::check(&Address::Read(named.uri.clone())).map_err(|error| error.to_string())?;
+
         let unreadable =
             |error: &dyn std::fmt::Display| format!("the leader cannot read {path}: {error}");
         match Path::new(path).metadata() {
             Ok(found) if found.is_file() && found.len() <= LOG_BYTES_MAX => {
                 beginning(path, found.len()).map_err(|error| unreadable(&error))
             }
-            // It may be a large folder that the program does not read at all.
+            // This may be a large folder that the program never reads.
             Ok(found) if found.is_file() || found.is_dir() => {
                 let found = digest_channel(named.uri.clone(), None, self.section.clone()).await;
                 let found = found.map_err(|error| unreadable(&error))?;
@@ -122,16 +134,17 @@ fn shown(uri: &str) -> &str {
     uri.trim_start_matches("file://")
 }
 
-/// The folder of a file that is empty or called like `_SUCCESS`, and whether it is a path of this host.
+/// If a file is a completion marker (empty, or named like `_SUCCESS`), returns its folder and
+/// whether that is a local path.
 fn folder_of_marker(Data { uri, digest, is_guess, .. }: &Data) -> Option<(String, bool)> {
     let (bytes, _) = digest.split_once(' ')?;
-    // An empty file that a word happens to name is more likely a log.
+    // If the path was only guessed, an empty file is more likely a log than a marker.
     let folder = uri.rsplit_once('/').filter(|_| is_marker(uri) || (bytes == "0" && !is_guess))?.0;
     let is_path = uri.starts_with("file://");
     (folder != "file://").then(|| (format!("{folder}{}", if is_path { "" } else { "/" }), is_path))
 }
 
-/// The state of the first bytes of a file.
+/// Returns the digest of a file's first `bytes` bytes.
 fn beginning(path: &str, bytes: u64) -> std::io::Result<String> {
     let mut hasher = blake3::Hasher::new();
     let sandbox = Sandbox::reading(Path::new(path)).map_err(std::io::Error::other)?;
@@ -139,14 +152,14 @@ fn beginning(path: &str, bytes: u64) -> std::io::Result<String> {
     Ok(format!("{read} {:.32}", hasher.finalize().to_hex().as_str()))
 }
 
-/// Whether a file is called like `train.log`, `job.err` or `log.txt`.
+/// Returns whether a file has a name like `train.log`, `job.err` or `log.txt`.
 fn is_log(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default().to_lowercase();
     let ending = name.rsplit_once('.').map(|(_, ending)| ending);
     matches!(ending, Some("log" | "out" | "err")) || matches!(name.as_str(), "log" | "log.txt")
 }
 
-/// Whether it is a log that still begins with all that it had.
+/// Returns whether a file is a log that has only been appended to since its digest was taken.
 fn has_grown(Data { uri, digest, .. }: &Data) -> bool {
     let bytes = digest.split_once(' ').and_then(|(bytes, _)| bytes.parse().ok());
     let path = uri.strip_prefix("file://").filter(|path| is_log(path) && Path::new(path).is_file());

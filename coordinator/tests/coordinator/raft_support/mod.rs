@@ -1,4 +1,4 @@
-//! Raft nodes in this process, talking over real loopback gRPC. Shared by the tests of the log.
+//! Test helpers that run Raft nodes in this process, connected by real gRPC over loopback.
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
@@ -18,7 +18,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::support::guard;
 
-/// A transaction that creates counter `number`, under a request id of the same number.
+/// Returns a transaction that creates counter `number`, with a request id derived from it.
 pub fn counter(number: u64) -> Transaction {
     let key = counter_key(number);
     Transaction {
@@ -33,13 +33,13 @@ pub fn counter_key(number: u64) -> RecordKey {
     RecordKey { kind: "counter".into(), id: format!("{number:08}") }
 }
 
-/// The counters in a node's records.
+/// Returns the counters in a node's records.
 pub fn counters(handle: &RaftHandle) -> Vec<u64> {
     let number = |id: &str| id.parse().expect("a counter's id is a number");
     handle.records().list("counter", "").map(|(key, _)| number(&key.id)).collect()
 }
 
-/// Options of a lone node in `dir`.
+/// Returns the options for a one-node group that keeps its log in `dir`.
 pub fn lone_options(dir: &Path) -> RaftOptions {
     let section = CoordinatorSection {
         election_timeout: Span::millis(500),
@@ -57,7 +57,7 @@ pub fn lone_options(dir: &Path) -> RaftOptions {
     }
 }
 
-/// Waits for a state of one node.
+/// Waits until a node's status satisfies `predicate`.
 pub async fn status_is(
     handle: &RaftHandle,
     what: &str,
@@ -94,7 +94,7 @@ impl Group {
         Self::start_some(count, &(0..count).collect::<Vec<_>>(), snapshot_entries).await
     }
 
-    /// Starts only some of `count` nodes; the others never ran.
+    /// Creates a group of `count` nodes, but starts only those in `started`.
     pub async fn start_some(count: usize, started: &[usize], snapshot_entries: u64) -> Self {
         let root = tempfile::tempdir().expect("a folder");
         let mut listeners = Vec::new();
@@ -105,6 +105,7 @@ impl Group {
             members.push(Member { node: NodeId(index as u64 + 1), address: address.into() });
             listeners.push(listener);
         }
+
         let nodes = (0..count).map(|_| None).collect();
         let mut group = Self { root, members, nodes, snapshot_entries };
         let listeners = listeners.into_iter().enumerate();
@@ -136,6 +137,7 @@ impl Group {
             });
         let server =
             tokio::spawn(async { server.await.expect("serves until it is asked to stop") });
+
         self.nodes[index] = Some(Running { handle, shutdown, server });
         Ok(())
     }
@@ -176,7 +178,7 @@ impl Group {
         guard("an election", futures::future::select_all(wait)).await.0
     }
 
-    /// Proposes on whoever leads, again and again under one request id, until it has an outcome.
+    /// Proposes on the current leader, retrying with the same request id until there is an outcome.
     pub async fn commit(&self, transaction: Transaction) -> Outcome {
         guard("a commit", async {
             loop {
@@ -194,13 +196,15 @@ impl Group {
         .await
     }
 
-    /// Waits until every running node has applied what the leader has committed, and compares.
+    /// Waits until every running node has caught up, asserts that their records are equal, and
+    /// returns the counters.
     pub async fn converged(&self) -> Vec<u64> {
         let leader = self.leader().await;
         let index = self.handle(leader).status().commit_index;
         for (_, handle) in self.running() {
             applied(handle, index).await;
         }
+
         let expected = self.handle(leader).records();
         for (node, handle) in self.running() {
             assert_eq!(handle.records().snapshot(), expected.snapshot(), "node {node} differs");
@@ -208,7 +212,7 @@ impl Group {
         counters(self.handle(leader))
     }
 
-    /// Stops everything.
+    /// Stops every running node.
     pub async fn finish(mut self) {
         for index in 0..self.nodes.len() {
             if self.nodes[index].is_some() {

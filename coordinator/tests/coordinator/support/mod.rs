@@ -1,5 +1,6 @@
-//! Coordinators in this process, and a scripted worker that speaks the real session protocol over
-//! gRPC. The worker runs nothing: the test says what it says.
+//! Test helpers: in-process coordinators, and a fake worker that speaks the real session protocol
+//! over gRPC. The worker runs no tasks and sends only what the test scripts. The leader's messages
+//! to it are called *orders*.
 
 #![allow(dead_code, reason = "each test file uses a part")]
 
@@ -32,7 +33,7 @@ use tonic::{Request, Status, Streaming};
 
 pub const TOKEN: &str = "token-of-the-test-cluster";
 
-/// Fails a test that would hang. Generous: it never decides whether a healthy run passes.
+/// Fails a test that hangs. The limit is generous, so a healthy run never reaches it.
 pub async fn guard<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(Duration::from_secs(60), future).await {
         Ok(value) => value,
@@ -61,7 +62,7 @@ pub fn spec(job: &str, ranks: u32) -> JobSpec {
     JobSpec::parse(&text, "job.toml", Path::new("/"), &[]).expect("a job")
 }
 
-/// A group of coordinators.
+/// A group of coordinators that run in this process.
 pub struct Group {
     pub dir: tempfile::TempDir,
     pub config: ClusterConfig,
@@ -69,7 +70,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// Starts that many and waits until requests are answered.
+    /// Starts the coordinators and waits until they serve requests.
     pub async fn start(members: u64) -> Self {
         Self::start_with(members, |_| {}).await
     }
@@ -78,6 +79,7 @@ impl Group {
         let dir = tempfile::tempdir().expect("a folder");
         let listeners: Vec<TcpListener> =
             (0..members).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
+
         let mut config = ClusterConfig::default();
         config.cluster.dir = dir.path().to_owned();
         config.coordinator.members = listeners
@@ -90,16 +92,18 @@ impl Group {
             .collect();
         config.coordinator.election_timeout = Span::millis(400);
         config.coordinator.heartbeat_interval = Span::millis(40);
-        // Long leases: no test here is about a worker that falls silent.
+        // Use long leases, because none of these tests is about a worker that stops responding.
         config.coordinator.worker_lease = Span::seconds(60);
         config.coordinator.grace_period = Span::seconds(60);
         change(&mut config);
+
         let mut group = Self { dir, config, coordinators: BTreeMap::new() };
         for (listener, node) in listeners.into_iter().zip(1..) {
             let options = group.options(node, Some(listener));
             let handle = Coordinator::start(options).expect("starts");
             group.coordinators.insert(node, handle);
         }
+
         for handle in group.coordinators.values_mut() {
             guard("ready", handle.ready()).await.expect("ready");
         }
@@ -132,7 +136,7 @@ impl Group {
             .collect()
     }
 
-    /// The node that leads; waits for one.
+    /// Waits for a leader and returns its node id.
     pub async fn leader(&self) -> u64 {
         guard("a leader", async {
             loop {
@@ -160,13 +164,13 @@ impl Group {
         guard("connect", connected).await.expect("connects")
     }
 
-    /// Stops one and forgets it.
+    /// Stops a coordinator and drops its handle.
     pub async fn stop(&mut self, node: u64) {
         let mut handle = self.coordinators.remove(&node).expect("it runs");
         guard("stop", handle.stop()).await.expect("stops");
     }
 
-    /// Starts one again, at its address and on its folder.
+    /// Restarts a coordinator with its previous address and folder.
     pub async fn restart(&mut self, node: u64) {
         let mut handle = Coordinator::start(self.options(node, None)).expect("starts again");
         guard("ready", handle.ready()).await.expect("ready");
@@ -210,7 +214,7 @@ pub struct FakeWorker {
     inbound: Streaming<CoordinatorFrame>,
     sequence: u64,
     acknowledged: u64,
-    /// Orders that came while an acknowledgement was waited for.
+    /// Orders that arrived while waiting for an acknowledgement.
     early: Vec<CoordinatorMessage>,
 }
 
@@ -229,11 +233,13 @@ impl FakeWorker {
         let endpoint = endpoint(&address.into(), &config.tls).expect("an endpoint");
         let channel =
             endpoint.connect().await.map_err(|error| Status::unavailable(error.to_string()))?;
+
         let (frames, outbound) = mpsc::channel(64);
         let mut request = Request::new(ReceiverStream::new(outbound));
         let token = token_metadata(&Secret::new(token)).expect("a token");
         request.metadata_mut().insert(TOKEN_KEY, token);
         let inbound = WorkerSessionClient::new(channel).attach(request).await?.into_inner();
+
         let mut worker = Self { frames, inbound, sequence: 0, acknowledged: 0, early: Vec::new() };
         worker.say(WorkerMessage::Hello(Box::new(hello))).await;
         match worker.order().await? {
@@ -242,7 +248,8 @@ impl FakeWorker {
         }
     }
 
-    /// Attaches to whoever leads, as a worker does: asks in turn, follows the hint.
+    /// Attaches to the leader like a real worker, by trying each address and following leader
+    /// hints.
     pub async fn attach_anywhere(addresses: &[SocketAddr], hello: WorkerHello) -> Self {
         guard("attach", async {
             loop {
@@ -268,7 +275,7 @@ impl FakeWorker {
         .await
     }
 
-    /// Sends a message and returns its sequence.
+    /// Sends a message and returns its sequence number.
     pub async fn say(&mut self, message: WorkerMessage) -> u64 {
         let json = serde_json::to_vec(&message).expect("serialises");
         self.say_raw(json).await
@@ -277,7 +284,7 @@ impl FakeWorker {
     pub async fn say_raw(&mut self, json: Vec<u8>) -> u64 {
         self.sequence += 1;
         let frame = WorkerFrame { sequence: self.sequence, json };
-        // A session that was closed shows when it is read from.
+        // If the session is closed, the next read reports it.
         let _ = self.frames.send(frame).await;
         self.sequence
     }
@@ -309,17 +316,19 @@ impl FakeWorker {
         assert!(frame.acknowledged >= self.acknowledged, "acknowledgements went back");
         assert!(frame.acknowledged <= self.sequence, "acknowledged what was never said");
         self.acknowledged = frame.acknowledged;
+
         if frame.json.is_empty() {
             return Ok(None);
         }
         Ok(Some(serde_json::from_slice(&frame.json).expect("a message")))
     }
 
-    /// The next order.
+    /// Waits for the next order.
     pub async fn order(&mut self) -> Result<CoordinatorMessage, Status> {
         if !self.early.is_empty() {
             return Ok(self.early.remove(0));
         }
+
         loop {
             if let Some(message) = self.frame().await? {
                 return Ok(message);
@@ -336,12 +345,12 @@ impl FakeWorker {
         }
     }
 
-    /// Orders that have come so far.
+    /// Returns the orders that have arrived but have not been consumed.
     pub fn early(&self) -> &[CoordinatorMessage] {
         &self.early
     }
 
-    /// The next order, which must be to start a rank.
+    /// Waits for the next order, which must start a rank.
     pub async fn start(&mut self) -> (TaskId, TrainAssignment) {
         match self.order().await.expect("an order") {
             CoordinatorMessage::Start { task, assignment, .. } => match *assignment {
@@ -352,7 +361,7 @@ impl FakeWorker {
         }
     }
 
-    /// The next order, which must be for a running task.
+    /// Waits for the next order, which must be addressed to a running task.
     pub async fn deliver(&mut self) -> (TaskId, RankOrder) {
         match self.order().await.expect("an order") {
             CoordinatorMessage::Deliver { task, order } => (task, order),
@@ -360,8 +369,8 @@ impl FakeWorker {
         }
     }
 
-    /// Brings a gang whose ranks all run here from its start orders to running. Returns the tasks
-    /// in rank order and the gang's secret.
+    /// Takes all of a job's ranks (its *gang*) from their start orders to running on this worker.
+    /// Returns the tasks in rank order, and the gang's secret.
     pub async fn run_gang(&mut self, ranks: u32) -> (Vec<TaskId>, String) {
         let mut tasks = BTreeMap::new();
         let mut secrets = Vec::new();
@@ -374,6 +383,7 @@ impl FakeWorker {
         }
         secrets.dedup();
         assert_eq!(secrets.len(), 1, "the ranks of a gang got different secrets");
+
         let tasks: Vec<TaskId> = tasks.into_values().collect();
         for task in &tasks {
             let event = TaskEvent::Started { pid: 1_000 + task.rank.0, is_set_up: false };
@@ -382,6 +392,7 @@ impl FakeWorker {
             let address = rank_address(task.rank);
             self.report(task, RankReport::Listening { address, fingerprint }).await;
         }
+
         for _ in &tasks {
             let (task, order) = self.deliver().await;
             let RankOrder::Peers { addresses, .. } = order else {
@@ -390,13 +401,14 @@ impl FakeWorker {
             let expected: Vec<_> = (0..ranks).map(|rank| rank_address(Rank(rank))).collect();
             assert_eq!(addresses, expected);
         }
+
         for task in &tasks {
             self.report(task, RankReport::Running { step: Step(0) }).await;
         }
         (tasks, secrets.remove(0))
     }
 
-    /// The model is written and every rank leaves.
+    /// Reports the finished model and the exit of every rank.
     pub async fn finish(&mut self, tasks: &[TaskId]) {
         self.report(&tasks[0], RankReport::Finished(model(&tasks[0]))).await;
         let mut last = 0;
@@ -447,15 +459,16 @@ pub fn inventory(tasks: &[TaskId]) -> Vec<TaskView> {
     tasks.iter().map(view).collect()
 }
 
-/// Whether any file below `folder` holds `needle`.
+/// Returns whether any file under `folder` contains `needle`.
 pub fn folder_holds(folder: &Path, needle: &[u8]) -> bool {
     std::fs::read_dir(folder).expect("a folder").any(|entry| {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             return folder_holds(&path, needle);
         }
+
         let bytes = match std::fs::read(&path) {
-            // The coordinator still runs, and renames what it has written.
+            // A running coordinator may have renamed the file since it was listed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return false,
             read => read.expect("a file"),
         };
@@ -467,7 +480,7 @@ pub const GENERATION: Generation = Generation(1);
 
 pub type Rpc = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
 
-/// The service itself, without the client's retries.
+/// Connects a plain gRPC client, which does not retry.
 pub async fn rpc(address: SocketAddr) -> Rpc {
     let endpoint = endpoint(&address.into(), &TlsSection::default());
     let channel = endpoint.expect("an endpoint").connect().await.expect("connects");
@@ -481,7 +494,7 @@ pub fn with_token<T>(message: T) -> Request<T> {
     request
 }
 
-/// A command as it travels.
+/// Builds an authenticated `Execute` request for a command.
 pub fn execute(request_id: &str, command: &Command) -> Request<pb::ExecuteRequest> {
     let command_json = serde_json::to_vec(command).expect("serialises");
     with_token(pb::ExecuteRequest {

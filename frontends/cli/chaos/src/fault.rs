@@ -1,4 +1,4 @@
-//! The kinds of faults, and what each is aimed at.
+//! The faults that `cluster chaos` can inject, and their targets.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub enum FaultKind {
     Stop,
     /// Suspend a process for a while.
     Freeze,
-    /// Suspend a process again and again for a few milliseconds, which makes it slow.
+    /// Slow a process down by repeatedly suspending it for a few milliseconds.
     Slow,
     /// Take down the network of a worker for a while.
     Cut,
@@ -24,7 +24,7 @@ pub enum FaultKind {
     FillDisk,
     /// Make the object store slow for a while, if its server runs on this host.
     ThrottleStore,
-    /// Kill a coordinator, unless the others would be no majority.
+    /// Kill a coordinator, unless the cluster would lose its quorum.
     KillCoordinator,
 }
 
@@ -37,9 +37,10 @@ impl fmt::Display for FaultKind {
 /// A fault with its duration and strength.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Fault {
-    /// Its kind.
+    /// The kind of fault.
     pub kind: FaultKind,
-    /// Time after which it is undone; none: never for a kill, at the end of the run for a stop.
+    /// How long until the fault is undone. `None` for a kill, which is never undone, and for a
+    /// stop, which lasts until the run ends.
     #[serde(rename = "lasts_ms", serialize_with = "milliseconds")]
     pub lasts: Option<Duration>,
     /// Percentage of the time for which a slow process or a throttled store is suspended; 0 for all
@@ -60,21 +61,22 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What a fault can be aimed at. `--roles` chooses among those that have a process to signal.
+/// The part of the cluster that a fault hits. `--roles` selects among the roles that have a process
+/// to signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Ranks of the job.
     Rank,
-    /// Workers that are processes of their own.
+    /// Workers that run as separate processes.
     Worker,
-    /// The network of a worker that has a namespace of its own.
+    /// The network link of a worker that runs in its own network namespace.
     #[value(skip)]
     Link,
-    /// A coordinator that is a process of its own.
+    /// A coordinator that runs as a separate process.
     #[value(skip)]
     Coordinator,
-    /// The server of the object store.
+    /// The object store server.
     #[value(skip)]
     Store,
     /// A folder.
@@ -95,18 +97,18 @@ impl fmt::Display for Role {
     }
 }
 
-/// What a fault is aimed at. Processes come and go during a run, so a target is a position among
-/// those that are alive when the fault is due, modulo their number.
+/// The target of a fault. Processes start and exit during a run, so a target is an index into the
+/// processes that are alive when the fault is due, modulo their count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Target {
-    /// Its role.
+    /// The kind of target.
     pub role: Role,
-    /// Its position, from 0.
+    /// The zero-based index among the targets with this role.
     pub place: u32,
 }
 
 impl Target {
-    /// Its index among `count` live processes; none if there are none.
+    /// Returns the target's index among `count` live processes, or `None` if `count` is 0.
     pub fn among(&self, count: usize) -> Option<usize> {
         (self.place as usize).checked_rem(count)
     }
@@ -121,7 +123,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// A duration as whole milliseconds.
+/// Serializes a duration as whole milliseconds.
 #[expect(clippy::ref_option, reason = "the signature that serde calls")]
 fn milliseconds<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
     span.map(|span| span.as_millis() as u64).serialize(serializer)

@@ -1,8 +1,8 @@
-//! The plans of `cluster chaos`: which faults are injected, and when. Also traces of spot nodes, and a
-//! simulation of what they cost a job.
+//! Fault plans for `cluster chaos`: which faults are injected, and when. The crate also parses spot
+//! availability traces and simulates how much training time their preemptions cost a job.
 //!
-//! Nothing here signals a process, reads a file or reads a clock: the same seed gives the same
-//! [`Plan`] on every machine.
+//! Nothing here signals a process, reads a file or reads a clock, so the same seed gives the same
+//! [`FaultPlan`] on every machine.
 
 #![forbid(unsafe_code)]
 #![warn(clippy::disallowed_methods)]

@@ -1,4 +1,5 @@
-//! Parcae's traces: nodes that come and go by name, one event a line.
+//! Reads and writes Parcae's spot traces, in which each line is an event that adds or removes named
+//! nodes.
 //!
 //! Each line of `aws/traces/*/trace_{hh,hl,lh,ll}_*.txt` of <https://github.com/JF-D/Parcae> is a
 //! JSON array `[milliseconds, operation, {"nodes": [names], "duration": milliseconds, …}]`. The
@@ -30,35 +31,40 @@ struct Details {
     duration: u64,
 }
 
-/// Reads a trace.
+/// Parses a trace in Parcae's format.
 ///
 /// # Errors
-/// Names the line, what was found there and what was expected.
+/// Fails on malformed input, reporting the line, the value found and the value expected.
 pub fn parse(text: &str) -> Result<Trace, TraceError> {
     let mut present = BTreeSet::new();
     let mut changes: Vec<Change> = Vec::new();
     let mut end_ms = 0;
+
     for (index, line) in text.lines().enumerate() {
         let number = index + 1;
         let begins = line.trim_start();
         if begins.starts_with('#') || begins.is_empty() {
             continue;
         }
+
         let Event(at_ms, operation, details) =
             serde_json::from_str(line).map_err(|error| expected(number, &error))?;
         check_time(number, at_ms, &changes)?;
         apply(number, operation, details.nodes, &mut present)?;
+
         let nodes = present.len() as u32;
         if changes.is_empty() && at_ms > 0 {
             changes.push(Change { at_ms: 0, nodes: 0 });
         }
         changes.push(Change { at_ms, nodes });
+
         if details.duration == 0 || details.duration > END_MS_MAX {
             let text = format!("duration {}, expected 1 ms to ten years", details.duration);
             return Err(TraceError::new(number, text));
         }
         end_ms = at_ms + details.duration;
     }
+
     Ok(Trace::new(changes, end_ms))
 }
 
@@ -107,17 +113,19 @@ fn apply(
         };
         return Err(TraceError::new(line, format!("node `{node}` {wrong}")));
     }
+
     if present.len() > NODES_MAX as usize {
         return Err(TraceError::new(line, format!("expected at most {NODES_MAX} nodes")));
     }
     Ok(())
 }
 
-/// The node counts of equally long ticks as such a file. The oldest nodes leave first, and
-/// added nodes get new names.
+/// Formats node counts, one per tick of `tick_ms`, as a Parcae trace. The oldest nodes leave first,
+/// and added nodes get new names.
 pub fn format(tick_ms: u64, counts: &[u32]) -> String {
     let mut text = String::new();
     let (mut oldest, mut next) = (0u64, 0u64);
+
     for (index, &count) in counts.iter().enumerate() {
         let (before, count) = (next - oldest, u64::from(count));
         let (operation, range) = match count {
@@ -130,11 +138,13 @@ pub fn format(tick_ms: u64, counts: &[u32]) -> String {
             Operation::Remove => oldest = range.end,
             _ => {}
         }
+
         let nodes = range.map(|number| format!("node-{number}")).collect();
         let event = Event(index as u64 * tick_ms, operation, Details { nodes, duration: tick_ms });
         let line = serde_json::to_string(&event);
         text += &line.expect("names and numbers are always JSON");
         text.push('\n');
     }
+
     text
 }

@@ -1,4 +1,4 @@
-//! A schedule of faults, made from a seed.
+//! Generates a schedule of faults from a seed.
 //!
 //! The same options give the same plan on every machine, so a run that found a bug can be repeated.
 //! A plan does not name processes: each fault picks one by position among those that are alive when
@@ -12,48 +12,47 @@ use serde::Serialize;
 use crate::fault::{Fault, FaultKind, Role, Target};
 use crate::random::Random;
 
-/// Largest number of faults in a plan: one a second for a day.
+/// The maximum number of faults in a plan: one per second for a day.
 const STRIKES_MAX: usize = 86_400;
 
-/// How many targets of each role there are.
+/// The number of available targets for each role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Targets {
-    /// Ranks of the job at its largest; 0 if `--roles` leaves them out.
+    /// The job's maximum number of ranks, or 0 if `--roles` excludes ranks.
     pub ranks: u32,
-    /// Workers that are processes of their own; 0 if `--roles` leaves them out.
+    /// Workers that run as separate processes, or 0 if `--roles` excludes workers.
     pub workers: u32,
     /// Workers whose network can be cut.
     pub links: u32,
-    /// Coordinators that are processes of their own.
+    /// Coordinators that run as separate processes.
     pub coordinators: u32,
 }
 
-/// What a plan is made from.
+/// The inputs that determine a [`FaultPlan`].
 #[derive(Clone, Debug)]
 pub struct PlanOptions {
     /// Equal seeds give equal plans.
     pub seed: u64,
-    /// Time within which all faults begin.
+    /// All faults start within this time.
     pub duration: Duration,
     /// Mean time between two faults. They form a Poisson process, as independent failures do: two
     /// may come at nearly the same time.
     pub every: Duration,
-    /// The kinds to choose from, with equal probability; one that is listed twice is twice as
-    /// likely.
+    /// The fault kinds, sampled uniformly. A kind that is listed twice is twice as likely.
     pub faults: Vec<FaultKind>,
-    /// What they can be aimed at.
+    /// The number of targets to choose from.
     pub targets: Targets,
 }
 
-/// One fault of a plan.
+/// A fault with its start time and target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Strike {
     /// Milliseconds since the start of the run.
     pub at_ms: u64,
-    /// The fault.
+    /// The fault to inject.
     #[serde(flatten)]
     pub fault: Fault,
-    /// What it is aimed at.
+    /// The target of the fault.
     pub target: Target,
 }
 
@@ -63,20 +62,21 @@ impl fmt::Display for Strike {
     }
 }
 
-/// A schedule of faults, in order of time.
+/// A schedule of faults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// The faults.
+    /// The faults, in chronological order.
     pub strikes: Vec<Strike>,
 }
 
 impl Plan {
-    /// Makes the plan. It is empty if there is no kind or no target, or if the first fault would
-    /// come after the end.
+    /// Generates the plan. The plan is empty if there are no fault kinds or no targets, or if the
+    /// first fault would start after the end of the run.
     pub fn new(options: &PlanOptions) -> Self {
         let mut random = Random::new(options.seed);
         let mean_ms = (options.every.as_millis() as f64).max(1.0);
         let end_ms = options.duration.as_millis() as f64;
+
         let mut strikes = Vec::new();
         let mut at = random.exponential(mean_ms);
         while at < end_ms && strikes.len() < STRIKES_MAX {
@@ -87,6 +87,7 @@ impl Plan {
             }
             at += random.exponential(mean_ms);
         }
+
         Self { strikes }
     }
 }
@@ -97,8 +98,8 @@ impl fmt::Display for Plan {
     }
 }
 
-/// Draws the duration and strength of a fault. Some durations are shorter and some longer than the
-/// second or two after which a silent rank counts as lost, so that both cases occur.
+/// Samples the duration and strength of a fault. An unresponsive rank counts as lost after a second
+/// or two, so the durations fall on both sides of that timeout.
 fn measured(kind: FaultKind, random: &mut Random) -> Fault {
     let (low_ms, high_ms) = match kind {
         FaultKind::Kill | FaultKind::Stop | FaultKind::KillCoordinator => (0, 0),
@@ -107,7 +108,8 @@ fn measured(kind: FaultKind, random: &mut Random) -> Fault {
         FaultKind::Cut => (500, 5_000),
         FaultKind::FillDisk => (2_000, 8_000),
     };
-    // Drawn for every kind, so that another kind does not change the faults that follow.
+
+    // Draw both values for every kind, so that changing one kind does not change later faults.
     let lasts = Duration::from_millis(random.between(low_ms, high_ms));
     let share = random.between(30, 80) as u8;
     let is_part_time = matches!(kind, FaultKind::Slow | FaultKind::ThrottleStore);
@@ -118,13 +120,14 @@ fn measured(kind: FaultKind, random: &mut Random) -> Fault {
     }
 }
 
-/// Chooses what a fault of this kind is aimed at; none if there is no target.
+/// Chooses a target for a fault of this kind. Returns `None` if there is no candidate.
 fn target(kind: FaultKind, targets: Targets, random: &mut Random) -> Option<Target> {
     let draw = random.bits();
     let place = |role, count: u32| {
         let place = draw.checked_rem(u64::from(count))? as u32;
         Some(Target { role, place })
     };
+
     match kind {
         FaultKind::Kill | FaultKind::Stop | FaultKind::Freeze | FaultKind::Slow => {
             let all = u64::from(targets.ranks) + u64::from(targets.workers);

@@ -1,4 +1,4 @@
-//! Recovery policies and their costs.
+//! The recovery policies that the goodput simulator compares, and their time costs.
 //!
 //! The times of other systems are published figures or assumptions. They were not measured here.
 
@@ -6,39 +6,39 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// What is left of the work since the last checkpoint when some nodes go and others stay.
+/// The source of the training state after a job loses some, but not all, of its nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keeps {
-    /// All but the step under way: survivors hold the state in memory.
+    /// The surviving nodes hold the state in memory, so only the current step is lost.
     Memory,
-    /// Nothing: every rank starts again from the checkpoint.
+    /// Every rank restarts from the last checkpoint, so all work since then is lost.
     Checkpoint,
 }
 
-/// How a job recovers and what that costs it. A cost stalls every node that is there then.
+/// How a job recovers, and how long each phase takes. Every phase stalls all live nodes.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Policy {
-    /// Its name in tables.
+    /// The name shown in tables.
     pub name: String,
-    /// From a loss until it is known.
+    /// The time to detect a lost node.
     pub detect: Duration,
-    /// From then until the remaining nodes go on.
+    /// The time from detection until the remaining nodes resume.
     pub shrink: Duration,
-    /// For nodes that join.
+    /// The stall when nodes join.
     pub grow: Duration,
-    /// In place of `detect` and `shrink`, and with nothing lost, where losses are announced; none:
-    /// announcements are not used.
+    /// The stall for a preemption with advance notice, which replaces `detect` and `shrink` and
+    /// loses no work. `None` if the policy ignores preemption notices.
     pub noticed: Option<Duration>,
-    /// To begin from a checkpoint when no node was left.
+    /// The time to restart from a checkpoint after all nodes were lost.
     pub restart: Duration,
-    /// A step: on a loss, the one under way is computed again.
+    /// The duration of a training step. The current step is recomputed when a node is lost.
     pub step: Duration,
-    /// Training time between two checkpoints; less than a second counts as one.
+    /// The training time between two checkpoints. Values below one second count as one second.
     pub checkpoint: Duration,
-    /// How long a checkpoint stops the steps.
+    /// How long saving a checkpoint pauses training.
     pub save: Duration,
-    /// What survives the loss of some nodes.
+    /// The source of the training state after some nodes are lost.
     pub keeps: Keeps,
 }
 
@@ -47,8 +47,9 @@ const fn seconds(count: u64) -> Duration {
 }
 
 impl Policy {
-    /// Cohort: survivors keep process and memory, the job shrinks at once and grows in place. With
-    /// `noticed`, nodes that are announced to go leave between two steps.
+    /// Returns Cohort's policy: surviving nodes keep their process and memory, and the job shrinks
+    /// immediately and grows in place. With `uses_notices`, nodes that receive a preemption notice
+    /// leave between two steps.
     pub fn cohort(noticed: bool) -> Self {
         Self {
             name: if noticed { "cohort, noticed" } else { "cohort" }.into(),
@@ -64,8 +65,8 @@ impl Policy {
         }
     }
 
-    /// Cohort with what its benchmarks measure, instead of assumptions: a lost host is detected
-    /// when its lease ends, and checkpoints are cheap enough to be frequent.
+    /// Returns Cohort's policy with benchmarked rather than assumed times: a lost host is detected
+    /// when its lease expires, and checkpoints are cheap enough to be frequent.
     pub fn cohort_measured(noticed: bool) -> Self {
         Self {
             name: if noticed { "cohort, measured, noticed" } else { "cohort, measured" }.into(),
@@ -79,7 +80,7 @@ impl Policy {
         }
     }
 
-    /// Everything starts again on every change, as torchrun's elastic agent does.
+    /// Returns a policy that restarts all ranks on every change, as torchrun's elastic agent does.
     pub fn restart_all(checkpoint: Duration) -> Self {
         let minutes = checkpoint.as_secs() / 60;
         Self {
@@ -96,8 +97,8 @@ impl Policy {
         }
     }
 
-    /// The process of every rank is replaced and its state fetched from peers: `stall` for every
-    /// change.
+    /// Returns a policy that replaces every rank's process and fetches its state from peers. Every
+    /// change costs `stall`.
     pub fn replace(name: &str, stall: Duration) -> Self {
         Self {
             name: name.into(),
@@ -114,10 +115,11 @@ impl Policy {
     }
 }
 
-/// A large model's step.
+/// The step time of a large model.
 const STEP: Duration = seconds(5);
 
-/// The table's rows: assumptions from the slowest to recover to the fastest, then what is measured.
+/// Returns the policies of the comparison table: first the assumed ones, from slowest to fastest
+/// recovery, then the measured ones.
 pub fn classes() -> Vec<Policy> {
     vec![
         Policy::restart_all(seconds(30 * 60)),

@@ -1,32 +1,32 @@
-//! Generates traces from a seed, with the statistics of published ones.
+//! Generates synthetic spot traces from a seed, matching the statistics of published traces.
 //!
-//! The published files cannot be redistributed. The samples reproduce what decides a job's goodput:
-//! how often nodes are lost, how many at a time, and for how long there is none.
+//! The published files cannot be redistributed. The samples reproduce the factors that determine a
+//! job's goodput: how often nodes are lost, how many at a time, and how long no node is available.
 
 use crate::random::Random;
 use crate::trace::{Trace, TraceError};
 use crate::{parcae, skypilot};
 
-/// A sample trace as a file.
+/// A generated trace file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     /// The file's name.
     pub file: &'static str,
-    /// Its text, in the format that its published model has.
+    /// The file's content, in the format of the published trace that it imitates.
     pub text: String,
 }
 
 impl Sample {
-    /// As a trace.
+    /// Parses the sample.
     ///
     /// # Errors
-    /// Never for one of [`samples`].
+    /// Never fails for a sample from [`generate_samples`].
     pub fn trace(&self) -> Result<Trace, TraceError> {
         Trace::parse(&self.text)
     }
 }
 
-/// An hour of 60-second ticks, as Parcae cut them out of a longer record.
+/// The statistics of one Parcae trace: an hour of 60-second ticks, cut from a longer recording.
 struct Hour {
     file: &'static str,
     start: u32,
@@ -37,8 +37,8 @@ struct Hour {
     gained: u32,
 }
 
-/// Named after the model's: availability high or low, then preemptions many or few. The counts are
-/// those of its files for BERT.
+/// The file names follow Parcae's: high or low availability, then a high or low preemption rate.
+/// The counts come from Parcae's BERT traces.
 const HOURS: [Hour; 4] = [
     Hour { file: "parcae-hh.txt", start: 32, peak: 32, drops: 9, lost: 19, grows: 7, gained: 16 },
     Hour { file: "parcae-hl.txt", start: 27, peak: 32, drops: 6, lost: 11, grows: 4, gained: 7 },
@@ -46,18 +46,19 @@ const HOURS: [Hour; 4] = [
     Hour { file: "parcae-ll.txt", start: 18, peak: 18, drops: 3, lost: 4, grows: 0, gained: 0 },
 ];
 
-/// Seconds between two probes, and their number: eleven days, as the model's shortest.
+/// Seconds between two availability probes.
 const GAP_SECONDS: u32 = 300;
+/// Enough probes for eleven days, the length of the shortest published trace.
 const PROBES: usize = 3247;
-/// Nodes asked for.
 const NODES: u32 = 16;
 
-/// The sample traces: one of eleven days and four of an hour.
+/// Generates one eleven-day SkyPilot trace and four one-hour Parcae traces.
 pub fn samples(seed: u64) -> Vec<Sample> {
     let mut random = Random::new(seed);
     let counts = probes(&mut random);
     let mut samples =
         vec![Sample { file: "sky-16.json", text: skypilot::format(GAP_SECONDS, &counts) }];
+
     for hour in &HOURS {
         let text = parcae::format(60_000, &ticks(hour, &mut random));
         samples.push(Sample { file: hour.file, text });
@@ -65,7 +66,7 @@ pub fn samples(seed: u64) -> Vec<Sample> {
     samples
 }
 
-/// What a zone has: nothing, all that is asked for, or some.
+/// How many of the requested nodes a zone can provide.
 #[derive(Clone, Copy, PartialEq)]
 enum Stock {
     None,
@@ -73,18 +74,19 @@ enum Stock {
     Some,
 }
 
-/// Availability of 16 nodes, probe by probe: a chain over the three states of a zone's stock. Means
-/// of stays and odds of the next state lie between those of the model's three zones.
+/// Generates the node count at each probe, from a Markov chain over [`ZoneAvailability`]. The mean
+/// dwell times and transition probabilities lie between those of the three published zones.
 fn probes(random: &mut Random) -> Vec<u32> {
     let mut counts = Vec::with_capacity(PROBES);
     let mut stock = Stock::None;
     while counts.len() < PROBES {
-        // A probe was repeated over three or four ticks, so nothing is seen to last less.
+        // The published traces repeat each probe over three or four ticks, so no state is shorter.
         let (mean, next) = match stock {
             Stock::None => (24.0, [(Stock::All, 60), (Stock::Some, 40)]),
             Stock::All => (20.0, [(Stock::None, 50), (Stock::Some, 50)]),
             Stock::Some => (1.0, [(Stock::None, 50), (Stock::All, 50)]),
         };
+
         let stay = 3 + random.exponential(mean - 1.0) as usize;
         let nodes = match stock {
             Stock::None => 0,
@@ -92,22 +94,27 @@ fn probes(random: &mut Random) -> Vec<u32> {
             Stock::Some => random.between(1, u64::from(NODES) - 1) as u32,
         };
         counts.extend(std::iter::repeat_n(nodes, stay.min(PROBES - counts.len())));
+
         let draw = random.below(100);
-        stock = if draw < next[0].1 { next[0].0 } else { next[1].0 };
+        let [(first_state, first_percent), (second_state, _)] = next;
+        stock = if draw < first_percent { first_state } else { second_state };
     }
+
     counts
 }
 
-/// The node counts of an hour's minutes.
+/// Generates the node count for each minute of an hour.
 fn ticks(hour: &Hour, random: &mut Random) -> Vec<u32> {
     let events = hour.drops + hour.grows;
-    // At distinct minutes, none in the first five, in which a job could not have begun.
+    // Events fall on distinct minutes. The first five have none, since a job could not have started
+    // yet.
     let mut minutes: Vec<usize> = (5..60).collect();
     for index in (1..minutes.len()).rev() {
         minutes.swap(index, random.below(index as u64 + 1) as usize);
     }
     minutes.truncate(events as usize);
     minutes.sort_unstable();
+
     let mut losses = parts(hour.lost, hour.drops, random);
     let mut gains = parts(hour.gained, hour.grows, random);
     let mut nodes = hour.start;
@@ -117,6 +124,7 @@ fn ticks(hour: &Hour, random: &mut Random) -> Vec<u32> {
         let may_grow = gains.last().is_some_and(|&gain| gain <= room);
         let left = (losses.len() + gains.len()) as u64;
         let grows = may_grow && (random.below(left) >= losses.len() as u64 || losses.is_empty());
+
         if grows {
             nodes += gains.pop().unwrap_or(0);
         } else if let Some(loss) = losses.pop() {
@@ -124,6 +132,7 @@ fn ticks(hour: &Hour, random: &mut Random) -> Vec<u32> {
         }
         changes.push((minute, nodes));
     }
+
     let mut counts = Vec::with_capacity(60);
     let (mut nodes, mut changes) = (hour.start, changes.into_iter().peekable());
     for minute in 0..60 {
@@ -135,7 +144,7 @@ fn ticks(hour: &Hour, random: &mut Random) -> Vec<u32> {
     counts
 }
 
-/// `total` as `count` parts of at least one each.
+/// Splits `total` into `count` random parts of at least 1 each.
 fn parts(total: u32, count: u32, random: &mut Random) -> Vec<u32> {
     let mut parts = vec![1; count as usize];
     for _ in count..total {

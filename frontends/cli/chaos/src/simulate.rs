@@ -13,30 +13,30 @@ use serde::Serialize;
 use crate::policy::{Keeps, Policy};
 use crate::trace::Trace;
 
-/// Where the node-seconds of a trace went.
+/// A breakdown of how a job spent the node-seconds of a trace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Outcome {
-    /// Node-seconds that there were.
+    /// The total node-seconds in the trace.
     pub available: f64,
-    /// Of these, spent on work that counts.
+    /// Node-seconds of work that was kept.
     pub useful: f64,
-    /// Of these, spent standing still.
+    /// Node-seconds spent stalled.
     pub stalled: f64,
-    /// Of these, spent on work that was thrown away or is not held by anyone at the end.
+    /// Node-seconds of work that was discarded, or that no node or checkpoint holds at the end.
     pub lost: f64,
-    /// Changes of the number of nodes that the job lived through, its start among them.
+    /// How often the job's node count changed, including its start.
     pub changes: u64,
 }
 
 impl Outcome {
-    /// Useful over available node-seconds: time without any node is left out. None where there never
-    /// was one.
+    /// Returns useful divided by available node-seconds, which excludes time without nodes. Returns
+    /// `None` if the trace never has a node.
     pub fn goodput(&self) -> Option<f64> {
         (self.available > 0.0).then(|| self.useful / self.available)
     }
 }
 
-/// Runs a job under `policy` on the nodes of `trace`.
+/// Simulates a job under `policy` on the nodes of `trace`.
 pub fn simulate(trace: &Trace, policy: &Policy) -> Outcome {
     let mut job = Job {
         policy,
@@ -45,10 +45,12 @@ pub fn simulate(trace: &Trace, policy: &Policy) -> Outcome {
         stall_left: Duration::ZERO,
         open: Vec::new(),
     };
+
     for (start, end, nodes) in trace.stretches() {
         let stall = job.change(nodes);
         job.run(Duration::from_millis(end - start), stall);
     }
+
     if policy.keeps == Keeps::Checkpoint || job.nodes == 0 {
         job.lose_open();
     }
@@ -56,7 +58,7 @@ pub fn simulate(trace: &Trace, policy: &Policy) -> Outcome {
     job.outcome
 }
 
-/// A stretch of work that no checkpoint holds yet.
+/// An interval of work that is not yet in a checkpoint.
 #[derive(Clone, Copy)]
 struct Work {
     seconds: f64,
@@ -67,22 +69,23 @@ struct Job<'a> {
     policy: &'a Policy,
     outcome: Outcome,
     nodes: u32,
-    /// Of the last stall, what a change came before.
+    /// The part of the last stall that had not elapsed when the node count changed again.
     stall_left: Duration,
     /// Work since the last checkpoint, oldest first.
     open: Vec<Work>,
 }
 
 impl Job<'_> {
-    /// The number of nodes becomes `nodes`; gives how long those stand still.
+    /// Changes the node count to `nodes`, and returns how long the job stalls as a result.
     fn change(&mut self, nodes: u32) -> Duration {
         let before = std::mem::replace(&mut self.nodes, nodes);
         let policy = self.policy;
         self.outcome.changes += u64::from(nodes > 0 || before > 0);
+
         let left = std::mem::take(&mut self.stall_left);
         let cost = match (before, nodes) {
             (_, 0) => {
-                // Announced, the last nodes save before they go.
+                // With a preemption notice, the last nodes save a checkpoint before they leave.
                 if policy.noticed.is_none() {
                     self.lose_open();
                 } else {
@@ -103,20 +106,23 @@ impl Job<'_> {
                 policy.detect + policy.shrink
             }),
         };
-        // What all nodes that went were waiting for goes with them.
+
+        // An unfinished stall does not carry over once all nodes are gone.
         if before == 0 || nodes == 0 { cost } else { cost.max(left) }
     }
 
-    /// The present nodes are there for `span`, the first `stall` of which they stand still.
+    /// Runs the current nodes for `duration`, starting with a stall of length `stall`.
     fn run(&mut self, span: Duration, stall: Duration) {
         if self.nodes == 0 {
             return;
         }
+
         let nodes = f64::from(self.nodes);
         self.stall_left = stall.saturating_sub(span);
         let stalled = stall.min(span).as_secs_f64();
         self.outcome.available += span.as_secs_f64() * nodes;
         self.outcome.stalled += stalled * nodes;
+
         let interval = self.policy.checkpoint.as_secs_f64().max(1.0);
         let mut left = span.as_secs_f64() - stalled;
         while left > 0.0 {
@@ -124,6 +130,7 @@ impl Job<'_> {
             let seconds = left.min((interval - since).max(0.0));
             self.open.push(Work { seconds, nodes: self.nodes });
             left -= seconds;
+
             if left > 0.0 {
                 let saving = self.policy.save.as_secs_f64().min(left);
                 self.outcome.stalled += saving * nodes;
@@ -137,7 +144,7 @@ impl Job<'_> {
         self.open.iter().map(|work| work.seconds * f64::from(work.nodes)).sum()
     }
 
-    /// A checkpoint holds all work so far.
+    /// Counts all unsaved work as useful.
     fn commit(&mut self) {
         self.outcome.useful += self.open_work();
         self.open.clear();
@@ -148,7 +155,7 @@ impl Job<'_> {
         self.open.clear();
     }
 
-    /// The newest `seconds` of work are thrown away, as far as there are any.
+    /// Discards up to `seconds` of the most recent unsaved work.
     fn lose(&mut self, seconds: f64) {
         let mut left = seconds;
         while let Some(work) = self.open.last_mut() {
@@ -156,6 +163,7 @@ impl Job<'_> {
             self.outcome.lost += gone * f64::from(work.nodes);
             work.seconds -= gone;
             left -= gone;
+
             if work.seconds > 0.0 {
                 break;
             }

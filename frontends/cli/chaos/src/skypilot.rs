@@ -1,4 +1,5 @@
-//! SkyPilot's spot traces: how many instances of a kind could be had, probe by probe.
+//! Reads and writes SkyPilot's spot traces, which record how many instances of one type were
+//! available at each probe.
 //!
 //! One JSON object, as <https://github.com/skypilot-org/spot-traces> describes it:
 //! `{"metadata": {"gap_seconds": 300}, "data": [0, 3, 16]}`. Each number is the count at one probe and
@@ -23,18 +24,20 @@ struct Metadata {
     gap_seconds: Gap,
 }
 
-/// Reads a trace.
+/// Parses a trace in SkyPilot's format.
 ///
 /// # Errors
-/// Names the line, what was found there and what was expected.
+/// Fails on malformed input, reporting the line, the value found and the value expected.
 pub fn parse(text: &str) -> Result<Trace, TraceError> {
-    // JSON has no comments. They become empty lines, so that errors have the right line number.
+    // JSON has no comments. Replace them with empty lines, so that errors keep their line numbers.
     let without: String = text
         .split_inclusive('\n')
         .map(|line| if line.trim_start().starts_with('#') { "\n" } else { line })
         .collect();
     let file: File = serde_json::from_str(&without).map_err(|error| TraceError::json(1, &error))?;
-    let (gap_ms, counts) = (file.metadata.gap_seconds.0, file.data.0);
+    let Gap(gap_ms) = file.metadata.gap_seconds;
+    let Counts(counts) = file.data;
+
     let end_ms = (counts.len() as u64).saturating_mul(gap_ms);
     if end_ms > END_MS_MAX {
         let days = end_ms / 86_400_000;
@@ -43,6 +46,7 @@ pub fn parse(text: &str) -> Result<Trace, TraceError> {
             format!("the trace has {days} days, expected at most ten years"),
         ));
     }
+
     let changes = counts
         .into_iter()
         .enumerate()
@@ -50,13 +54,14 @@ pub fn parse(text: &str) -> Result<Trace, TraceError> {
     Ok(Trace::new(changes, end_ms))
 }
 
-/// Counts at a fixed distance as such a file, one line.
+/// Formats evenly spaced node counts as a single-line SkyPilot trace.
 pub fn format(gap_seconds: u32, counts: &[u32]) -> String {
     #[derive(Serialize)]
     struct Document<'a> {
         metadata: serde_json::Value,
         data: &'a [u32],
     }
+
     let metadata = serde_json::json!({ "gap_seconds": gap_seconds });
     let text = serde_json::to_string(&Document { metadata, data: counts });
     text.expect("numbers under fixed keys are always JSON") + "\n"
@@ -75,11 +80,12 @@ impl<'de> Deserialize<'de> for Gap {
                 &"a gap of 0.001 to 86400 seconds",
             ));
         }
+
         Ok(Self((seconds * 1e3).round() as u64))
     }
 }
 
-/// `data`, rows added up.
+/// The node count at each probe: the `data` field, with its rows summed.
 struct Counts(Vec<u32>);
 
 impl<'de> Deserialize<'de> for Counts {
@@ -100,6 +106,7 @@ impl<'de> Visitor<'de> for CountsVisitor {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Counts, A::Error> {
         let mut sums: Vec<u32> = Vec::new();
         let mut rows = 0;
+
         while let Some(item) = items.next_element::<Item>()? {
             match item {
                 Item::Count(count) if rows == 0 => sums.push(count),
@@ -122,6 +129,7 @@ impl<'de> Visitor<'de> for CountsVisitor {
                 _ => return Err(A::Error::custom("`data` mixes numbers and lists")),
             }
         }
+
         if sums.is_empty() {
             return Err(A::Error::custom("`data` is empty, expected at least one probe"));
         }
@@ -129,7 +137,7 @@ impl<'de> Visitor<'de> for CountsVisitor {
     }
 }
 
-/// One probe, or the probes of one zone or node.
+/// An element of `data`: either one probe, or all probes of one zone or node.
 enum Item {
     Count(u32),
     Row(Vec<u32>),

@@ -7,18 +7,18 @@ use serde::Serialize;
 
 use crate::{parcae, skypilot};
 
-/// Most nodes of a trace: beyond any published one, and far from where sums could overflow.
+/// The maximum node count: above that of any published trace, and far too small to overflow sums.
 pub(crate) const NODES_MAX: u32 = 1_000_000;
-/// Longest trace: ten years, in milliseconds.
+/// The maximum trace length: ten years, in milliseconds.
 pub(crate) const END_MS_MAX: u64 = 10 * 365 * 86_400_000;
 
-/// A trace that could not be read.
+/// An error from parsing a trace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct TraceError {
-    /// The line, from 1.
+    /// The one-based line number.
     pub line: usize,
-    /// What was found and what was expected.
+    /// Describes the value found and the value expected.
     pub what: String,
 }
 
@@ -27,10 +27,10 @@ impl TraceError {
         Self { line, what: what.into() }
     }
 
-    /// From a JSON error of text that begins at `line`.
+    /// Converts an error from parsing JSON that starts at `line` of the file.
     pub(crate) fn json(line: usize, error: &serde_json::Error) -> Self {
         let text = error.to_string();
-        // The parser names its own line, which is not the file's where lines are read one by one.
+        // Drop serde's line number, which is wrong when the file is parsed one line at a time.
         let what = text.split(" at line ").next().unwrap_or_default();
         let line = line + error.line().saturating_sub(1);
         Self::new(line, format!("column {}: {what}", error.column()))
@@ -42,14 +42,14 @@ impl TraceError {
 pub struct Change {
     /// Milliseconds since the trace's start.
     pub at_ms: u64,
-    /// Nodes from then on.
+    /// The node count from this time on.
     pub nodes: u32,
 }
 
 /// The number of nodes over a window of time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Trace {
-    /// The first is at 0; later ones are later and differ from the one before.
+    /// Sorted by time, starting at 0. Consecutive entries have different node counts.
     changes: Vec<Change>,
     /// Milliseconds from the start to the end of the window.
     end_ms: u64,
@@ -58,28 +58,29 @@ pub struct Trace {
 /// Statistics of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Statistics {
-    /// Hours from its start to its end.
+    /// The length of the trace in hours.
     pub hours: f64,
-    /// Most nodes at any time.
+    /// The highest node count.
     pub peak: u32,
     /// Mean number of nodes over time.
     pub mean: f64,
-    /// The part of the time without any node.
+    /// The fraction of the time without any node.
     pub zero: f64,
-    /// Times at which nodes were lost, an event for each.
+    /// How often the node count fell.
     pub drops: usize,
-    /// Nodes lost in all.
+    /// The total number of nodes lost.
     pub lost: u64,
-    /// Times at which nodes came, without those at the start.
+    /// How often the node count rose, not counting the start.
     pub grows: usize,
 }
 
 impl Trace {
-    /// From changes in order of time; equal neighbours become one.
+    /// Creates a trace from chronological changes, merging consecutive ones with the same node
+    /// count.
     ///
     /// # Panics
-    /// If the first change is not at 0, one is not later than the one before, or the end is not
-    /// after the last: readers check that and name the line.
+    /// Panics unless the first change is at 0, the times strictly increase, and `end_ms` is after
+    /// the last change. The parsers check this first and report the line.
     pub fn new(changes: impl IntoIterator<Item = Change>, end_ms: u64) -> Self {
         let mut kept: Vec<Change> = Vec::new();
         let mut last_ms = None;
@@ -90,23 +91,26 @@ impl Trace {
                 kept.push(change);
             }
         }
+
         assert!(last_ms.is_some_and(|last| last < end_ms), "it ends after its last change");
         Self { changes: kept, end_ms }
     }
 
-    /// Reads either format.
+    /// Parses a trace in either format.
     ///
     /// # Errors
-    /// Names the line, what was found there and what was expected.
+    /// Fails on malformed input, reporting the line, the value found and the value expected.
     pub fn parse(text: &str) -> Result<Self, TraceError> {
         // Some editors write a byte order mark.
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+
         let mut lines = text.lines().enumerate();
         let first = lines.find_map(|(index, line)| {
             let line = line.trim_start();
             let first = line.chars().next().filter(|&c| c != '#')?;
             Some((index + 1, first))
         });
+
         match first {
             Some((_, '{')) => skypilot::parse(text),
             Some((_, '[')) => parcae::parse(text),
@@ -121,30 +125,31 @@ impl Trace {
         }
     }
 
-    /// When the number of nodes changes, in order of time; the first is at 0.
+    /// Returns the node count changes in chronological order. The first is at time 0.
     pub fn changes(&self) -> &[Change] {
         &self.changes
     }
 
-    /// Milliseconds from the start to the end of the window.
+    /// Returns the length of the trace in milliseconds.
     pub fn end_ms(&self) -> u64 {
         self.end_ms
     }
 
-    /// Stretches of constant nodes: milliseconds of their start, of their end, and nodes.
+    /// Returns `(start_ms, end_ms, nodes)` for each interval with a constant node count.
     pub fn stretches(&self) -> impl Iterator<Item = (u64, u64, u32)> + '_ {
         let ends = self.changes.iter().skip(1).map(|change| change.at_ms).chain([self.end_ms]);
         self.changes.iter().zip(ends).map(|(change, end)| (change.at_ms, end, change.nodes))
     }
 
-    /// The same with every count multiplied so that the peak is `peak_max`, if it is more now: some
-    /// node stays where there was one. Small drops may vanish by that.
+    /// Returns a copy that is scaled down to a peak of at most `peak_max` nodes. Non-zero counts
+    /// stay non-zero, but small drops may be rounded away.
     #[must_use]
     pub fn scaled_to(&self, peak_max: u32) -> Self {
         let peak = self.statistics().peak;
         if peak <= peak_max || peak == 0 {
             return self.clone();
         }
+
         let scaled = self.changes.iter().map(|change| {
             let exact = u64::from(change.nodes) * u64::from(peak_max);
             let rounded = (exact + u64::from(peak) / 2) / u64::from(peak);
@@ -154,7 +159,7 @@ impl Trace {
         Self::new(scaled, self.end_ms)
     }
 
-    /// Its statistics.
+    /// Computes the trace's summary statistics.
     pub fn statistics(&self) -> Statistics {
         let (mut node_ms, mut zero_ms, mut peak) = (0.0, 0, 0);
         for (start, end, nodes) in self.stretches() {
@@ -162,6 +167,7 @@ impl Trace {
             zero_ms += if nodes == 0 { end - start } else { 0 };
             peak = peak.max(nodes);
         }
+
         let pairs = || self.changes.iter().zip(self.changes.iter().skip(1));
         let losses = || pairs().filter(|(before, after)| after.nodes < before.nodes);
         let end = self.end_ms as f64;

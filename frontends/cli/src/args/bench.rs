@@ -7,10 +7,10 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Calls, JobFile, RetiredFlags};
 
-/// `cluster bench …`.
+/// Subcommands of `cluster bench`.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
-    /// Measure the time of a job's steps, without checkpoints.
+    /// Measure a job's step time, without checkpoints.
     Train(BenchTrain),
     /// Measure how long a job pauses when a rank dies, leaves or joins.
     Recovery(BenchRecovery),
@@ -23,10 +23,10 @@ pub enum BenchCommand {
     Archive,
 }
 
-/// `cluster bench train`.
+/// Arguments of `cluster bench train`.
 #[derive(Debug, Args)]
 pub struct BenchTrain {
-    /// What to run.
+    /// The job to run.
     #[command(flatten)]
     pub job: JobFile,
     /// Number of steps to measure.
@@ -37,10 +37,10 @@ pub struct BenchTrain {
     pub warmup: u64,
 }
 
-/// `cluster bench recovery`.
+/// Arguments of `cluster bench recovery`.
 #[derive(Debug, Args)]
 pub struct BenchRecovery {
-    /// What to run.
+    /// The job to run.
     #[command(flatten)]
     pub job: JobFile,
     /// Number of faults, one after another.
@@ -49,7 +49,7 @@ pub struct BenchRecovery {
     /// Seed that decides which rank each fault hits.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// What happens to the rank.
+    /// The fault to inject.
     #[arg(long, value_enum, default_value_t = BenchFault::Kill)]
     pub fault: BenchFault,
     /// Fail if the pause is longer than 1 s in the median or 3 s in the worst case, if more than
@@ -59,21 +59,21 @@ pub struct BenchRecovery {
     pub check: bool,
 }
 
-/// What happens to a rank in `cluster bench recovery`.
+/// The fault that `cluster bench recovery` injects into a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum BenchFault {
-    /// Its process is killed (SIGKILL).
+    /// Kill the rank's process (SIGKILL).
     Kill,
-    /// Its process is suspended (SIGSTOP).
+    /// Suspend the rank's process (SIGSTOP).
     Stop,
-    /// Its worker is drained and then undrained: one rank leaves and another one joins.
+    /// Drain and then undrain the rank's worker, so that one rank leaves and another joins.
     Drain,
 }
 
-/// `cluster bench checkpoint`.
+/// Arguments of `cluster bench checkpoint`.
 #[derive(Debug, Args)]
 pub struct BenchCheckpoint {
-    /// A job file, to measure also how much checkpoints slow this job down.
+    /// Also measure how much checkpoints slow down the job in this file.
     #[arg(value_name = "JOB.toml")]
     pub job: Option<PathBuf>,
     /// Size of the state to write and read.
@@ -98,7 +98,7 @@ pub struct BenchCheckpoint {
     pub overrides: Vec<String>,
 }
 
-/// `cluster bench collective`.
+/// Arguments of `cluster bench collective`.
 #[derive(Debug, Args)]
 pub struct BenchCollective {
     /// Operations, separated by commas; training sums gradients with all_reduce or reduce_lanes.
@@ -131,7 +131,7 @@ pub struct BenchCollective {
     pub retired: RetiredFlags,
 }
 
-/// An operation that can be measured.
+/// A collective operation to benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]

@@ -1,4 +1,4 @@
-//! `cluster chaos …`.
+//! The arguments of `cluster chaos`, which tests how jobs cope with faults.
 
 use std::path::PathBuf;
 
@@ -8,18 +8,18 @@ use clap::{Args, Subcommand};
 
 use super::{ChaosReplay, ChaosSample};
 
-/// `cluster chaos …`.
+/// Subcommands of `cluster chaos`.
 #[derive(Debug, Subcommand)]
 pub enum ChaosCommand {
     /// Inject random faults into a cluster on this host, and report the effect on a job.
     Run(ChaosRun),
-    /// Run or simulate a job on nodes that come and go as in a trace of spot nodes.
+    /// Run or simulate a job on nodes that join and leave according to a spot trace.
     Replay(ChaosReplay),
     /// Write sample traces with the statistics of published ones.
     Sample(ChaosSample),
 }
 
-/// `cluster chaos run`.
+/// Arguments of `cluster chaos run`.
 #[derive(Debug, Args)]
 pub struct ChaosRun {
     /// Random seed. The same seed gives the same faults at the same times.
@@ -38,13 +38,13 @@ pub struct ChaosRun {
     /// not restarted.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "rank")]
     pub roles: Vec<Role>,
-    /// The job whose ranks get the faults [default: the only running job].
+    /// The job whose ranks are targeted [default: the only running job].
     #[arg(long)]
     pub job: Option<String>,
     /// Folder that fill-disk fills, preferably on a small file system of its own.
     #[arg(long, value_name = "FOLDER")]
     pub fill: Option<PathBuf>,
-    /// Largest number of bytes that fill-disk writes.
+    /// Maximum number of bytes that fill-disk writes.
     #[arg(long, default_value = "64MiB")]
     pub fill_bytes: ByteSize,
     /// Print the planned faults without injecting them.

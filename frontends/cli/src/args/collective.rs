@@ -1,4 +1,5 @@
-//! How `cluster bench collective` calls an operation, and the flags that no longer have an effect.
+//! The measurement flags of `cluster bench collective`, and its retired flags, which have no
+//! effect.
 
 use std::path::PathBuf;
 
@@ -6,17 +7,17 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use collective::ElementType;
 
-/// How an operation is called.
+/// Flags that control how the benchmark calls each collective operation.
 #[derive(Debug, Args)]
 pub struct Calls {
-    /// Divide the ranks among this many simulated hosts: shared memory within a host, TCP between
+    /// Split the ranks among this many simulated hosts: shared memory within a host, TCP between
     /// hosts. Needs --transport auto.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub hosts: Option<u32>,
     /// Type of the elements.
     #[arg(long, default_value = "f32", value_parser = element_type())]
     pub dtype: ElementType,
-    /// What happens between two measured calls.
+    /// Synchronization between two measured calls.
     #[arg(long = "loop", value_enum, default_value = "plain", value_name = "LOOP")]
     pub pacing: Pacing,
     /// Number of measured calls per case [default: as many as fit into half a second].
@@ -33,13 +34,13 @@ fn element_type() -> impl TypedValueParser<Value = ElementType> {
     })
 }
 
-/// What happens between two measured calls.
+/// How ranks synchronize between two measured calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pacing {
     /// A barrier, which is not measured.
     Barrier,
-    /// Nothing.
+    /// No synchronization.
     Plain,
 }
 
@@ -64,9 +65,10 @@ pub struct RetiredFlags {
 }
 
 impl RetiredFlags {
-    /// The flags that were given, each with the reason why it has no effect.
+    /// Returns each retired flag that the user passed, with the reason why it has no effect.
     pub fn given(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         use api::retired::{ONE_ALGORITHM, ONE_ORDER};
+
         let all = [
             (self.reduction.is_some(), "--reduction", ONE_ORDER),
             (self.floor, "--floor", "plain memory copies and sockets are no longer measured"),
@@ -78,6 +80,7 @@ impl RetiredFlags {
             ),
             (self.algorithms.is_some(), "--algorithms", ONE_ALGORITHM),
         ];
+
         all.into_iter().filter_map(|(is_given, flag, why)| is_given.then_some((flag, why)))
     }
 }

@@ -1,4 +1,4 @@
-//! The flags for budgets, for old runs and models, and for prices.
+//! Flags for project budgets, the cleanup of old runs and models, and host prices.
 
 use api::budget::{Budget, Period};
 use api::cleanup::Rules;
@@ -7,7 +7,8 @@ use api::price::Market;
 use api::units::Span;
 use clap::Args;
 
-/// A value, or `none`. An `Option` itself would mean to clap that the flag needs no value.
+/// A value, or the word `none`. The alias hides the nested `Option` from clap, which would
+/// otherwise make the flag's value optional.
 type OrNone<T> = Option<T>;
 
 fn amount(text: &str) -> Result<f64, &'static str> {
@@ -24,78 +25,81 @@ fn time_or_none(text: &str) -> Result<OrNone<Span>, &'static str> {
     found.map_err(|_| "expected a time such as 90d or 12h, or `none`")
 }
 
-/// What a project may spend.
+/// Flags that set a project's budget.
 #[derive(Clone, Debug, Args)]
 pub struct BudgetFlags {
-    /// What it may spend, in the currency of the workers' prices [default: unchanged; at first none].
+    /// How much the project may spend, in the currency of the workers' prices [default: unchanged;
+    /// initially none].
     #[arg(long, value_name = "AMOUNT|none", value_parser = amount_or_none)]
     budget: Option<OrNone<f64>>,
-    /// The time for which it has this amount [default: unchanged; at first month].
+    /// The period that the budget covers [default: unchanged; initially month].
     #[arg(long, value_name = "day|month|total")]
     budget_period: Option<Period>,
-    /// Warn from this share of the amount on [default: unchanged; at first 80].
+    /// Warn once this percentage of the budget is spent [default: unchanged; initially 80].
     #[arg(long, value_name = "PERCENT")]
     budget_warn: Option<u32>,
-    /// Whether new work waits when the amount is spent [default: unchanged; at first false].
+    /// Whether new work waits once the budget is spent [default: unchanged; initially false].
     #[arg(long, value_name = "true|false", hide_possible_values = true)]
     budget_stops: Option<bool>,
 }
 
 impl BudgetFlags {
-    /// Changes what the flags name.
+    /// Updates `budget` with the flags that are set.
     pub fn apply(&self, budget: &mut Budget) {
         match self.budget {
             Some(None) => *budget = Budget::default(),
             Some(amount) => budget.amount = amount,
             None => {}
         }
+
         budget.period = self.budget_period.unwrap_or(budget.period);
         budget.warn_percent = self.budget_warn.unwrap_or(budget.warn_percent);
         budget.stops = self.budget_stops.unwrap_or(budget.stops);
     }
 }
 
-/// The rules for old runs and models that nothing refers to.
+/// Flags that set the cleanup rules for old, unreferenced runs and models.
 #[derive(Clone, Debug, Args)]
 pub struct CleanupFlags {
-    /// Delete jobs and commands that nothing refers to, so long after their end.
+    /// Delete unreferenced jobs and commands this long after they end.
     #[arg(long, value_name = "TIME|none", value_parser = time_or_none)]
     delete_runs_after: Option<OrNone<Span>>,
-    /// Delete the models of runs that nothing refers to, after so long without use.
+    /// Delete the models of unreferenced runs once they have been unused for this long.
     #[arg(long, value_name = "TIME|none", value_parser = time_or_none)]
     delete_models_after: Option<OrNone<Span>>,
     /// Move the files of such runs and models to --storage-class after this time.
     #[arg(long, value_name = "TIME|none", value_parser = time_or_none)]
     move_after: Option<OrNone<Span>>,
-    /// A storage class of S3, such as STANDARD_IA or GLACIER_IR.
+    /// An S3 storage class, such as STANDARD_IA or GLACIER_IR.
     #[arg(long, value_name = "CLASS")]
     storage_class: Option<String>,
 }
 
 impl CleanupFlags {
-    /// Changes what the flags name.
+    /// Updates `rules` with the flags that are set.
     pub fn apply(&self, rules: &mut Rules) {
         rules.delete_runs_after = self.delete_runs_after.unwrap_or(rules.delete_runs_after);
         rules.delete_models_after = self.delete_models_after.unwrap_or(rules.delete_models_after);
         rules.move_after = self.move_after.unwrap_or(rules.move_after);
+
         let former = rules.storage_class.take().filter(|_| rules.move_after.is_some());
         rules.storage_class = self.storage_class.clone().or(former);
     }
 }
 
-/// What a host costs.
+/// Flags that set a host's price.
 #[derive(Clone, Debug, Default, Args)]
 pub struct PriceFlags {
     /// The price of the whole host for one hour [default: worker.price_per_hour in cluster.toml].
     #[arg(long, value_name = "AMOUNT", value_parser = amount)]
     pub price: Option<f64>,
-    /// It is a spot host, which would have this price on demand.
+    /// Mark the host as a spot host with this on-demand price.
     #[arg(long, value_name = "AMOUNT", value_parser = amount, requires = "price")]
     pub on_demand_price: Option<f64>,
 }
 
 impl PriceFlags {
-    /// Changes what the flags name.
+    /// Updates `worker` with the flags that are set.
     pub fn apply(&self, worker: &mut WorkerSection) {
         worker.price_per_hour = self.price.unwrap_or(worker.price_per_hour);
         if let Some(price) = self.on_demand_price {

@@ -1,14 +1,15 @@
-//! Commands for a cluster of several hosts: `env`, `certs`, `invite`, `join`, `coordinator` and `worker`.
+//! Arguments of the commands that set up a multi-host cluster: `env`, `certs`, `invite`, `join`,
+//! `coordinator` and `worker`.
 
 use std::path::PathBuf;
 
 use api::units::Span;
 use clap::Args;
 
-/// `cluster env`.
+/// Arguments of `cluster env`.
 #[derive(Debug, Args)]
 pub struct Env {
-    /// Name of the user whose keys are printed [default: the one who calls this].
+    /// The user whose keys are printed [default: you].
     #[arg(long)]
     pub user: Option<String>,
     /// Also put a `docker` on the PATH that builds, tags and pushes in the cluster, without a Docker daemon.
@@ -16,7 +17,7 @@ pub struct Env {
     pub docker: bool,
 }
 
-/// `cluster certs`.
+/// Arguments of `cluster certs`.
 #[derive(Debug, Args)]
 pub struct Certs {
     /// Folder to write to. If it already has a certificate authority, that authority signs the new
@@ -34,10 +35,11 @@ pub struct Certs {
     /// run with roles on, and you must be an administrator.
     #[arg(long, value_delimiter = ',', value_name = "NAMES", conflicts_with_all = ["hosts", "names", "new_authority", "drop_former_authorities"])]
     pub workers: Vec<String>,
-    /// Replace the keys and certificates of these hosts or workers. Name their --names again. Running processes take the new files.
+    /// Replace the keys and certificates of these hosts or workers. Pass their --names again.
+    /// Running processes pick up the new files.
     #[arg(long, group = "renewal")]
     pub renew: bool,
-    /// Create a new authority, which signs from now on. ca.pem then has the former ones, too.
+    /// Create a new authority, which signs from now on. ca.pem also keeps the previous ones.
     #[arg(long, group = "renewal", conflicts_with_all = ["hosts", "names"])]
     pub new_authority: bool,
     /// Keep only the newest authority in ca.pem, so that certificates of the others are refused.
@@ -45,35 +47,36 @@ pub struct Certs {
     pub drop_former_authorities: bool,
 }
 
-/// `cluster invite`.
+/// Arguments of `cluster invite`.
 #[derive(Debug, Args)]
 pub struct Invite {
     /// How long the invitation is valid. Hosts that have joined stay in the cluster.
     #[arg(long, default_value = "1h", value_name = "TIME")]
     pub valid: Span,
-    /// How many hosts can join with it, at most 300 [default: 100 while roles are strict, else any number].
+    /// How many hosts can use the invitation, at most 300 [default: 100 while roles are strict,
+    /// else any number].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=300))]
     pub uses: Option<u32>,
 }
 
-/// `cluster join`.
+/// Arguments of `cluster join`.
 #[derive(Debug, Args)]
 pub struct Join {
-    /// File with what `cluster invite` has printed, or `-` for standard input. Later starts find the settings in --dir
-    /// and do not read it.
+    /// File with the output of `cluster invite`, or `-` for standard input. Only the first start
+    /// reads it; later starts use the settings in --dir.
     pub invitation: PathBuf,
-    /// The worker.
+    /// Options for the worker on this host.
     #[command(flatten)]
     pub worker: WorkerArgs,
 }
 
-/// `cluster coordinator`.
+/// Arguments of `cluster coordinator`.
 #[derive(Debug, Args)]
 pub struct CoordinatorArgs {
-    /// Absent: run a coordinator.
+    /// Without a subcommand, runs a coordinator.
     #[command(subcommand)]
     pub command: Option<crate::commands::members::MembersCommand>,
-    /// With an empty folder, wait for `cluster coordinator add` instead of beginning a new cluster.
+    /// With an empty folder, wait for `cluster coordinator add` instead of starting a new cluster.
     #[arg(long)]
     pub join: bool,
     /// Id of this coordinator [default: coordinator.node in cluster.toml].
@@ -81,20 +84,21 @@ pub struct CoordinatorArgs {
     pub node: Option<u64>,
 }
 
-/// `cluster worker`.
+/// Arguments of `cluster worker`.
 #[derive(Debug, Args)]
 pub struct WorkerArgs {
     /// The worker's name [default: worker.name in cluster.toml, or else the host's name].
     #[arg(long)]
     pub name: Option<String>,
-    /// Number of ranks it can run at once [default: worker.slots in cluster.toml, or else one per
-    /// processor core].
+    /// Number of ranks that the worker can run at once [default: worker.slots in cluster.toml, or
+    /// else one per CPU core].
     #[arg(long)]
     pub slots: Option<u32>,
-    /// A label by which workloads can ask for this host, beside worker.labels in cluster.toml.
+    /// A label that workloads can select this host by, in addition to worker.labels in
+    /// cluster.toml.
     #[arg(long, value_name = "KEY=VALUE", value_parser = super::label)]
     pub label: Vec<(String, String)>,
-    /// What the host costs.
+    /// The host's price.
     #[command(flatten)]
     pub prices: super::PriceFlags,
 }

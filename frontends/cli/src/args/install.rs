@@ -1,10 +1,10 @@
-//! The commands that complete an installation: examples, shell completions and manual pages.
+//! Arguments of the commands that install examples, shell completions and manual pages.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// `cluster example`.
+/// Arguments of `cluster example`.
 #[derive(Debug, Args)]
 pub struct Example {
     /// The example to write, such as `digits`. Without a name, the examples are listed.
@@ -14,14 +14,14 @@ pub struct Example {
     pub output: Option<PathBuf>,
 }
 
-/// `cluster completions`.
+/// Arguments of `cluster completions`.
 #[derive(Debug, Args)]
 pub struct Completions {
     /// The shell.
     pub shell: clap_complete::Shell,
 }
 
-/// `cluster manual`.
+/// Arguments of `cluster manual`.
 #[derive(Debug, Args)]
 pub struct Manual {
     /// Folder to write to, such as ~/.local/share/man/man1. Older pages are replaced.

@@ -1,17 +1,17 @@
-//! `cluster launch`.
+//! The arguments of `cluster launch`, which starts a cluster on Slurm, SSH hosts or Kubernetes.
 
 use std::path::PathBuf;
 
 use api::Name;
 use clap::{Args, Subcommand};
 
-/// `cluster launch …`.
+/// Arguments of `cluster launch`.
 #[derive(Debug, Args)]
 pub struct Launch {
     /// Where to start the cluster.
     #[command(subcommand)]
     pub place: LaunchPlace,
-    /// Start it now. Without this option, the file is only written.
+    /// Start the cluster now. Without this option, the file is only written.
     #[arg(long, global = true)]
     pub apply: bool,
     /// File to write [default: slurm.sh, ssh.sh or k8s.yaml].
@@ -22,12 +22,13 @@ pub struct Launch {
 /// Where to start a cluster.
 #[derive(Debug, Subcommand)]
 pub enum LaunchPlace {
-    /// Run a program on the nodes of a Slurm job. The job is queued again when its time is over.
+    /// Run a program on the nodes of a Slurm job. The job is requeued when it reaches its time
+    /// limit.
     Slurm {
         /// Number of nodes. Each runs one process of the program.
         #[arg(long, default_value_t = 2)]
         nodes: u32,
-        /// Another option of sbatch, such as --option=--time=8:00:00. May be repeated.
+        /// An extra option for sbatch, such as --option=--time=8:00:00. May be repeated.
         #[arg(long, value_name = "OPTION", allow_hyphen_values = true)]
         option: Vec<String>,
         /// Where checkpoints and models go: a bucket, such as s3://bucket/cohort, or a shared folder [default: a folder in
@@ -42,7 +43,7 @@ pub enum LaunchPlace {
         #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Install a cluster on hosts that ssh reaches. systemd keeps it running.
+    /// Install a cluster on hosts over ssh. systemd keeps it running.
     Ssh {
         /// S3, or a folder that all hosts share, such as file:///shared/cohort.
         #[arg(long, value_name = "URI")]
@@ -62,7 +63,7 @@ pub enum LaunchPlace {
         /// Number of workers.
         #[arg(long, default_value_t = 2)]
         workers: u32,
-        /// GPUs of each worker.
+        /// GPUs per worker.
         #[arg(long, default_value_t = 0)]
         gpus: u32,
     },

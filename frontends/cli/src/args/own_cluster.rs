@@ -1,19 +1,19 @@
-//! Tells the commands that start a cluster from those that use one.
+//! Detects whether a command starts its own cluster or connects to an existing one.
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-/// The commands that start a cluster, or a part of one, also without --local.
+/// The commands that start a cluster, or part of one, even without --local.
 const STARTING: [&str; 6] = ["up", "join", "restore", "coordinator", "worker", "bench"];
 
-/// Whether the command starts a cluster of its own. It is read from the whole command line, so that it holds for every
-/// command with --local.
+/// Whether the command starts its own cluster. This is not a flag: the value is derived from the
+/// whole command line, so it covers every subcommand that has --local.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnCluster(pub bool);
 
 impl FromArgMatches for OwnCluster {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let is_starting = matches.subcommand().is_some_and(|(name, own)| {
-            // `coordinator list` and its like use a cluster that runs.
+            // Subcommands such as `coordinator list` connect to a running cluster.
             STARTING.contains(&name) && (name != "coordinator" || own.subcommand().is_none())
         });
         let is_local = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand())

@@ -1,4 +1,4 @@
-//! `cluster plan`.
+//! The arguments of `cluster plan`: a job, and the hardware to plan it for.
 
 use std::num::NonZeroU32;
 
@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::JobFile;
 
-/// `cluster plan`.
+/// Arguments of `cluster plan`.
 #[derive(Debug, Args)]
 pub struct Plan {
     /// The job.

@@ -1,4 +1,4 @@
-//! The flags for the queue: quotas, priorities and hosts.
+//! Scheduling flags: project quotas, priorities and host selection.
 
 use std::num::NonZeroU32;
 use std::str::FromStr;
@@ -6,42 +6,46 @@ use std::str::FromStr;
 use api::queue::{Queueing, Quota};
 use clap::Args;
 
-/// A project's part of the cluster.
+/// Flags that set a project's quota.
 #[derive(Clone, Debug, Args)]
 pub struct QuotaFlags {
-    /// GPUs that the project is guaranteed. A larger job is refused [default: unchanged; at first none].
+    /// GPUs that the project is guaranteed. A larger job is refused [default: unchanged; initially
+    /// none].
     #[arg(long, value_name = "N|none")]
     gpus: Option<OrNone<u32>>,
-    /// The same for processor cores.
+    /// Like --gpus, for CPU cores.
     #[arg(long, value_name = "N|none")]
     cpus: Option<OrNone<u32>>,
-    /// Whether it may use more while that is idle [default: unchanged; at first true].
+    /// Whether the project may borrow idle resources beyond its quota [default: unchanged;
+    /// initially true].
     #[arg(long, value_name = "true|false", hide_possible_values = true)]
     borrow: Option<bool>,
-    /// Its share of what is not guaranteed, compared with other projects [default: unchanged; at first 1].
+    /// The project's share of unguaranteed resources, relative to other projects [default:
+    /// unchanged; initially 1].
     #[arg(long, value_name = "N", value_parser = weight)]
     weight: Option<NonZeroU32>,
-    /// The highest priority that its jobs may have [default: unchanged; at first none].
+    /// The highest priority that the project's jobs may have [default: unchanged; initially none].
     #[arg(long, value_name = "N|none", allow_negative_numbers = true)]
     priority_max: Option<OrNone<i32>>,
 }
 
 impl QuotaFlags {
-    /// Whether they guarantee something.
+    /// Returns whether the flags set a GPU or CPU guarantee.
     pub fn guarantee(&self) -> bool {
-        [self.gpus, self.cpus].into_iter().flatten().any(|given| given.0.is_some())
+        [self.gpus, self.cpus].into_iter().flatten().any(|OrNone(count)| count.is_some())
     }
 
-    /// Changes what the flags name.
+    /// Updates `quota` with the flags that are set.
     pub fn apply(&self, quota: &mut Quota) {
-        quota.gpus = self.gpus.map_or(quota.gpus, |given| given.0);
-        quota.cpus = self.cpus.map_or(quota.cpus, |given| given.0);
+        quota.gpus = self.gpus.map_or(quota.gpus, |OrNone(gpus)| gpus);
+        quota.cpus = self.cpus.map_or(quota.cpus, |OrNone(cpus)| cpus);
         quota.borrow = self.borrow.or(quota.borrow).filter(|borrows| !borrows);
         quota.weight = self.weight.or(quota.weight).filter(|weight| weight.get() > 1);
-        quota.priority_max = self.priority_max.map_or(quota.priority_max, |given| given.0);
+        quota.priority_max = self.priority_max.map_or(quota.priority_max, |OrNone(max)| max);
     }
 }
 
+/// A flag value that is either a number or the word `none`.
 #[derive(Clone, Copy, Debug)]
 struct OrNone<T>(Option<T>);
 
@@ -54,13 +58,13 @@ impl<T: FromStr> FromStr for OrNone<T> {
     }
 }
 
-/// When and where a command runs.
+/// Flags that control when and where a command is scheduled.
 #[derive(Clone, Debug, Default, Args)]
 pub struct QueueFlags {
-    /// It starts before work with a lower priority, and preempts that if it has no room: -1000 to 1000.
+    /// Start before lower-priority work, and preempt it if capacity is short: -1000 to 1000.
     #[arg(long, default_value_t = 0, value_name = "N", allow_negative_numbers = true)]
     priority: i32,
-    /// Never preempt it. It then cannot borrow beyond the quota of its project.
+    /// Never preempt this workload. It then cannot borrow beyond its project's quota.
     #[arg(long)]
     not_preemptible: bool,
     /// Run only on hosts with this label.
@@ -72,7 +76,7 @@ pub struct QueueFlags {
 }
 
 impl QueueFlags {
-    /// What the flags mean, or what is wrong with them.
+    /// Validates the flags and converts them to queue settings.
     pub fn chosen(&self) -> Result<Queueing, String> {
         let queue = Queueing {
             priority: self.priority,
@@ -80,13 +84,15 @@ impl QueueFlags {
             host_labels: self.host_label.iter().cloned().collect(),
             gpu_kind: self.gpu_kind.clone(),
         };
+
         let is_replaced = |(key, value): &&(String, String)| queue.host_labels[key] != *value;
         if let Some((key, _)) = self.host_label.iter().find(is_replaced) {
             return Err(format!(
                 "--host-label {key} has two values, but a host has one: choose it"
             ));
         }
-        queue.check().map(|()| queue)
+
+        queue.check().map(|()| queue).map_err(String::from)
     }
 }
 
@@ -94,7 +100,7 @@ fn weight(text: &str) -> Result<NonZeroU32, &'static str> {
     text.parse().map_err(|_| "expected a whole number from 1")
 }
 
-/// The key and the value of a label.
+/// Parses a `KEY=VALUE` label.
 pub fn label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))

@@ -1,11 +1,12 @@
-//! `cluster chaos replay` and `cluster chaos sample`.
+//! The arguments of `cluster chaos replay` and `cluster chaos sample`, which work with spot
+//! availability traces.
 
 use std::path::PathBuf;
 
 use api::units::Span;
 use clap::{Args, ValueEnum};
 
-/// `cluster chaos replay`.
+/// Arguments of `cluster chaos replay`.
 #[derive(Debug, Args)]
 pub struct ChaosReplay {
     /// A trace in the format of SkyPilot (JSON) or Parcae (one event per line).
@@ -16,7 +17,7 @@ pub struct ChaosReplay {
     /// How to replay the trace [default: true if that takes at most ten minutes].
     #[arg(long, value_enum)]
     pub scale: Option<Scale>,
-    /// The same as --scale simulate.
+    /// Short for --scale simulate.
     #[arg(long, conflicts_with = "scale")]
     pub simulate: bool,
     /// With --scale true: replay this many times faster than the trace [default: 1].
@@ -37,7 +38,8 @@ pub struct ChaosReplay {
     pub costs: Costs,
 }
 
-/// The costs of recovery in a simulation. All but `step` apply to Cohort's rows only.
+/// Overrides for the recovery times in a simulation. All but `step` apply only to Cohort's
+/// policies.
 #[derive(Debug, Args)]
 pub struct Costs {
     /// In a simulation: time until a loss is detected.
@@ -72,13 +74,13 @@ pub enum Scale {
     Simulate,
 }
 
-/// `cluster chaos sample`.
+/// Arguments of `cluster chaos sample`.
 #[derive(Debug, Args)]
 pub struct ChaosSample {
     /// Folder to write to. Files with the same names are replaced.
     #[arg(long, short, value_name = "FOLDER")]
     pub output: PathBuf,
-    /// The same seed gives the same files.
+    /// Random seed. The same seed gives the same files.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }

@@ -8,60 +8,65 @@ use api::rules::Rule;
 use api::units::{ByteSize, Span};
 use clap::{ArgGroup, Args};
 
-/// `cluster run`.
+/// Arguments of `cluster run`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("environment").multiple(true))]
 pub struct Run {
-    /// Number of processes. They run at the same time, on any workers. With MIN..MAX, each start uses the free slots
-    /// that there are, and a program that uses cohort.torch also grows and shrinks while it runs.
+    /// Number of processes. They run at the same time, on any workers. With MIN..MAX, each start
+    /// uses the available slots, and a program that uses cohort.torch also grows and shrinks while
+    /// it runs.
     #[arg(long, default_value = "1")]
     pub ranks: Ranks,
-    /// Start all processes again up to so many times after one has failed. Lost hosts and kills from outside do not
+    /// Restart all processes up to N times after one fails. Lost hosts and external kills do not
     /// count as failures.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub retries: u32,
-    /// After a failure, start Python anew instead of forking a process that has done the imports.
+    /// After a failure, start a new Python interpreter instead of forking a process that has done
+    /// the imports.
     #[arg(long)]
     pub cold: bool,
     /// Let Hugging Face's Trainer and Lightning save when a process or a host is lost, and resume by themselves.
     #[arg(long)]
     pub recover: bool,
-    /// For a program that uses cohort.torch: further processes that wait on free slots, and replace a lost rank at once.
+    /// For a program that uses cohort.torch: extra processes that stand by on free slots, and
+    /// replace a lost rank at once.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub spares: u32,
-    /// For a program that uses cohort.torch: replace the rank that the others wait for, if there is no step for this time
-    /// and for ten times the longest pause so far [default: only report it].
+    /// For a program that uses cohort.torch: replace a rank that blocks the others once no step has
+    /// finished for both this long and ten times the longest earlier pause [default: only report
+    /// it].
     #[arg(long, value_name = "TIME", value_parser = limit)]
     pub hang_min: Option<Span>,
     /// Keep the newest N of the checkpoints that the program saves with cohort.torch [default: 3].
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroU32>,
-    /// Also keep those whose step is a multiple of N.
+    /// Also keep checkpoints whose step is a multiple of N.
     #[arg(long, value_name = "N")]
     pub keep_every_steps: Option<u64>,
-    /// Also keep the best one by a metric, such as val_loss:min. accuracy:max:2 keeps the best two.
+    /// Also keep the best checkpoint by a metric, such as val_loss:min. accuracy:max:2 keeps the
+    /// best two.
     #[arg(long, value_name = "METRIC:MODE[:N]", value_parser = keep_best)]
     pub keep_best: Option<KeepBest>,
-    /// Stop it when its processes have run for so long, such as 2h. `cluster resume` allows as much again [default: no
-    /// limit].
+    /// Stop the command once its processes have run this long, such as 2h. `cluster resume` resets
+    /// the timer [default: no limit].
     #[arg(long, value_name = "TIME", value_parser = limit)]
     pub max_time: Option<Span>,
-    /// Stop it when it has waited for slots for so long in all [default: no limit].
+    /// Stop the command once it has waited this long in total for slots [default: no limit].
     #[arg(long, value_name = "TIME", value_parser = limit)]
     pub max_wait: Option<Span>,
     /// Name of the command in `cluster jobs` [default: the program's name and a number].
     #[arg(long)]
     pub name: Option<String>,
-    /// The experiment to which the run belongs. It is created with its first run.
+    /// The experiment that the run belongs to. A new experiment is created automatically.
     #[arg(long, value_name = "NAME")]
     pub experiment: Option<String>,
-    /// Processor cores of each process [default: no limit].
+    /// CPU cores per process [default: no limit].
     #[arg(long)]
     pub cpus: Option<f64>,
-    /// Memory of each process, such as 2GiB; one that uses more is killed [default: no limit].
+    /// Memory per process, such as 2GiB. A process that uses more is killed [default: no limit].
     #[arg(long)]
     pub memory: Option<ByteSize>,
-    /// GPUs of each process.
+    /// GPUs per process.
     #[arg(long, default_value_t = 0)]
     pub gpus: u32,
     #[command(flatten)]
@@ -71,7 +76,8 @@ pub struct Run {
     #[arg(long, value_name = "FILE", group = "environment")]
     pub requirements: Option<PathBuf>,
     /// Run in a container image: its name, or a file in this folder that `podman save` or `docker save` has written.
-    /// A name means an image that the project keeps, or else one of a registry. Hosts need no container runtime.
+    /// A name is looked up among the project's images, then in a registry. Hosts need no container
+    /// runtime.
     #[arg(long, group = "environment")]
     pub image: Option<String>,
     /// Let the program write only to its own folders and /tmp, not to the image.
@@ -83,11 +89,11 @@ pub struct Run {
     /// Install the packages again, or download the image again.
     #[arg(long, requires = "environment")]
     pub fresh: bool,
-    /// Data for the program: a path or an s3:// address. CLUSTER_DATA_NAME contains its local path.
+    /// Data for the program: a path or an s3:// URI. CLUSTER_DATA_NAME contains its local path.
     #[arg(long, value_name = "NAME=URI")]
     pub data: Vec<String>,
-    /// Pass the data NAME on as named pipes, as in SageMaker's pipe mode: /opt/ml/input/data/NAME_0, then NAME_1, and
-    /// so on. Each one contains all files once.
+    /// Stream the data NAME through named pipes, as in SageMaker's pipe mode:
+    /// /opt/ml/input/data/NAME_0, then NAME_1, and so on. Each pipe delivers all files once.
     #[arg(long, value_name = "NAME", requires = "sagemaker")]
     pub pipe: Vec<String>,
     /// Run in the environment of a SageMaker training job: with /opt/ml and the variables SM_*.
@@ -97,19 +103,21 @@ pub struct Run {
     /// lines such as {"step": 10, "loss": 0.5} to the file that CLUSTER_METRICS_FILE names.
     #[arg(long, value_name = "NAME=REGEX")]
     pub metric: Vec<String>,
-    /// Watch it with a rule: loss-not-decreasing, overfitting, overtraining, validation-gap, not-finite, vanishing-gradient,
-    /// exploding-gradient, stall, idle-cpu or idle-gpu. A rule reports what it finds. Settings follow a colon:
-    /// 'stall:time=10m,stop' also stops the command.
+    /// Monitor the command with a rule: loss-not-decreasing, overfitting, overtraining,
+    /// validation-gap, not-finite, vanishing-gradient, exploding-gradient, stall, idle-cpu or
+    /// idle-gpu. A rule reports its findings. Settings follow a colon: 'stall:time=10m,stop' also
+    /// stops the command.
     #[arg(long, value_name = "NAME[:SETTINGS]", value_parser = Rule::parse)]
     pub rule: Vec<(String, Rule)>,
-    /// Pass a secret on in an environment variable: NAME takes its value from this shell, NAME=FILE from a file.
+    /// Pass a secret in an environment variable: NAME takes its value from this shell, NAME=FILE
+    /// from a file.
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
     /// Set an environment variable. KEY alone takes its value from this shell. The cluster stores it: for secrets,
     /// use --secret.
     #[arg(long, short, value_name = "KEY=VALUE")]
     pub env: Vec<String>,
-    /// Give the command a tag, by which `cluster jobs --tag` finds it.
+    /// Tag the command, so that `cluster jobs --tag` finds it.
     #[arg(long, value_name = "KEY=VALUE")]
     pub tag: Vec<String>,
     /// Run in the current folder, which all hosts share, instead of a copy of it.
@@ -121,8 +129,9 @@ pub struct Run {
     /// Run the command on this machine without a cluster.
     #[arg(long)]
     pub local: bool,
-    /// The program and its arguments. With --image, they can be left out. They can name the folders of the command, such as
-    /// '$CLUSTER_MODEL_DIR'. The program can be a Jupyter notebook, followed by its parameters: report.ipynb --rate 0.1.
+    /// The program and its arguments; optional with --image. Arguments can refer to the command's
+    /// folders, such as '$CLUSTER_MODEL_DIR'. The program can be a Jupyter notebook, followed by
+    /// its parameters: report.ipynb --rate 0.1.
     #[arg(required_unless_present = "image", trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
@@ -137,9 +146,10 @@ fn limit(text: &str) -> Result<Span, String> {
 }
 
 fn keep_best(text: &str) -> Result<KeepBest, String> {
-    // The name of a metric may have colons.
+    // Split from the right, because a metric name may contain colons.
     let counted = text.rsplit_once(':').and_then(|(rest, count)| Some((rest, count.parse().ok()?)));
     let (rest, count) = counted.unwrap_or((text, NonZeroU32::MIN));
+
     let (metric, mode) = match rest.rsplit_once(':').filter(|(metric, _)| !metric.is_empty()) {
         Some((metric, "min")) => (metric, BestMode::Min),
         Some((metric, "max")) => (metric, BestMode::Max),

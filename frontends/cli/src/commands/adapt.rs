@@ -1,4 +1,5 @@
-//! `cluster adapt`: a new version of a language model, with other adapters or with one merged into its weights.
+//! `cluster adapt` creates a new version of a language model by adding or removing LoRA adapters,
+//! or by merging one into the weights.
 
 use std::path::Path;
 
@@ -17,29 +18,29 @@ use crate::hub::{Address, name_after};
 use crate::output;
 use crate::reader::Reader;
 
-/// `cluster adapt`.
+/// Arguments of `cluster adapt`.
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("changes").required(true).multiple(true)))]
 pub struct Adapt {
     /// A registered language model, or a folder with model.safetensors and model.json.
     model: String,
-    /// Add a LoRA adapter under this name. SOURCE is a folder that PEFT has saved, or a model: then it is that
-    /// model's adapter of this name, or else its default one.
+    /// Add a LoRA adapter under this name. SOURCE is a folder saved by PEFT, or a model. From a
+    /// model, the adapter with this name is taken, or else its default adapter.
     #[arg(long, value_name = "NAME=SOURCE", value_parser = named_source, group = "changes")]
     add: Vec<(String, String)>,
     /// Remove an adapter, before any is added.
     #[arg(long, value_name = "NAME", group = "changes")]
     remove: Vec<String>,
-    /// The adapter for requests that name none; `base`: no adapter.
+    /// The adapter for requests that do not name one, or `base` for no adapter.
     #[arg(long, value_name = "NAME", group = "changes")]
     default: Option<String>,
-    /// Merge this adapter into the weights, and leave all adapters out; `base`: only leave them out.
+    /// Merge this adapter into the weights and drop all adapters. `base` only drops them.
     #[arg(long, value_name = "NAME", group = "changes", conflicts_with = "default")]
     merge: Option<String>,
-    /// The name of the new model [default: that of MODEL].
+    /// The name of the new model [default: MODEL's name].
     #[arg(long)]
     name: Option<Name>,
-    /// Add adapters although they were trained on another model with the same shapes.
+    /// Add adapters even if they were trained on another model with the same shapes.
     #[arg(long)]
     ignore_base: bool,
 }
@@ -49,10 +50,11 @@ fn named_source(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.into(), source.into()))
 }
 
-/// `cluster adapt MODEL`.
+/// Runs `cluster adapt MODEL`.
 pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
     let (access, section) = Access::find(global)?;
     let mut model = open(global, &args.model).await?;
+
     let is_folder = models::is_path(&args.model, Path::new(&args.model));
     let own = model::name_in(&args.model).ok().filter(|_| !is_folder);
     let own = own.or(Address::parse(&args.model)?.and_then(|it| name_after(it.stem()).ok()));
@@ -60,6 +62,7 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
         CliError::usage(format!("cannot name a model after `{}`", args.model))
             .with_hint("give it a name with --name")
     })?;
+
     let default = model.chosen().to_owned();
     args.remove.iter().try_for_each(|name| model.remove(name))?;
     for (name, source) in &args.add {
@@ -75,14 +78,17 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
             }
             _ => {}
         }
+
         loose.warnings.iter().for_each(|warning| eprintln!("warning: `{source}`: {warning}"));
         model.add(name, loose)?;
     }
-    // An adapter that replaces the default one is the default.
+
+    // If the default adapter was replaced under the same name, its replacement is the default.
     let default = Some(&default).filter(|name| model.names().contains(name));
     if let Some(name) = args.merge.as_ref().or(args.default.as_ref()).or(default) {
         model.choose(name)?;
     }
+
     let (names, chosen) = (model.names(), model.chosen().to_owned());
     let contents = match &args.merge {
         None if names.is_empty() => "without adapters".into(),
@@ -98,10 +104,12 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
     let descriptor = write(model, &mut file)?;
     let json = serde_json::to_vec_pretty(&descriptor).or_internal(unwritable())?;
     std::fs::write(folder.path().join(MODEL_DESCRIPTOR), json).or_internal(unwritable())?;
+
     let cluster = Reader::open(global, &access).await?;
     let files = import::store(&cluster, &section, &name, folder.path()).await?;
     let size = output::bytes(files.fact.bytes);
     let record = import::register_copy(&cluster, &section, name, (files, folder.path())).await?;
+
     let text = format!("made `{}` ({size}) {contents}", record.id);
     output::result(global, &super::versions::document(&record, None), &text);
     Ok(())
@@ -112,7 +120,7 @@ async fn open(global: &Global, model: &str) -> Result<Adapting> {
     Adapting::new(&files.descriptor, &files.weights).map_err(|error| about(model, &error))
 }
 
-/// The adapter that `--add NAME=SOURCE` means.
+/// Loads the adapter that `--add NAME=SOURCE` refers to.
 async fn read(global: &Global, model: &Adapting, name: &str, source: &str) -> Result<Loose> {
     let path = Path::new(source);
     let is_part =
@@ -121,6 +129,7 @@ async fn read(global: &Global, model: &Adapting, name: &str, source: &str) -> Re
     if is_peft_folder(folder) {
         return Ok(model.read_peft(folder)?);
     }
+
     let hint = "SOURCE is a folder with PEFT's adapter_config.json, or a model with an adapter";
     let mut other = open(global, source).await.map_err(|error| error.with_hint(hint))?;
     if other.names().iter().any(|own| own == name) {

@@ -1,4 +1,4 @@
-//! `cluster alarm`: thresholds for metrics.
+//! `cluster alarm` manages CloudWatch-style alarms, which fire when a metric crosses a threshold.
 
 use std::collections::BTreeMap;
 
@@ -21,17 +21,18 @@ use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// `cluster alarm …`.
+/// Subcommands of `cluster alarm`.
 #[derive(Debug, Subcommand)]
 pub enum AlarmCommand {
-    /// Create an alarm for a metric of an endpoint, of a run, or of your own.
+    /// Create an alarm on an endpoint metric, a run metric or a custom metric.
     #[command(after_help = EXAMPLES)]
     Create(Box<Create>),
     /// List the alarms with their states.
     List,
-    /// Show an alarm with the values that it judges, and its last changes.
+    /// Show an alarm with its recent metric values and state changes.
     Show(Named),
-    /// Set the state of an alarm, to try what follows. After 10 seconds, its metric decides again.
+    /// Override an alarm's state, to test what it triggers. After 10 seconds, the metric determines
+    /// the state again.
     Set(Set),
     /// Delete an alarm.
     Delete(Named),
@@ -43,46 +44,47 @@ const EXAMPLES: &str = "Examples:
   cluster alarm create diverged --run digits --metric train:loss --above 10
   cluster alarm create quiet --namespace shop --metric Orders --statistic Sum --below 1 --missing breaching";
 
-/// Names an alarm.
+/// Arguments of the subcommands that take only an alarm's name.
 #[derive(Debug, Args)]
 pub struct Named {
     /// The alarm's name.
     name: String,
 }
 
-/// `cluster alarm set`.
+/// Arguments of `cluster alarm set`.
 #[derive(Debug, Args)]
 pub struct Set {
     /// The alarm's name.
     name: String,
-    /// The state.
+    /// The new state.
     #[arg(value_parser = table::one_of::<State>(&["OK", "ALARM", "INSUFFICIENT_DATA"]))]
     state: State,
-    /// Why.
+    /// The reason to record for the change.
     #[arg(long, value_name = "TEXT", default_value = "a user has set it")]
     reason: String,
 }
 
-/// `cluster alarm create`.
+/// Arguments of `cluster alarm create`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true).args(["endpoint", "run", "namespace"]))]
 #[command(group = ArgGroup::new("threshold").required(true).args(["above", "at_least", "below", "at_most"]))]
 pub struct Create {
     /// The alarm's name.
     name: String,
-    /// The metric. Those of endpoints have CloudWatch's names, such as ModelLatency or Invocation5XXErrors.
+    /// The metric. Endpoint metrics have CloudWatch's names, such as ModelLatency or
+    /// Invocation5XXErrors.
     #[arg(long, value_name = "NAME")]
     metric: String,
-    /// The endpoint that has it.
+    /// The endpoint that reports the metric.
     #[arg(long, value_name = "NAME")]
     endpoint: Option<String>,
     /// Only this variant of the endpoint.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["run", "namespace"])]
     variant: Option<String>,
-    /// The job, command or other run that has it.
+    /// The job, command or other run that reports the metric.
     #[arg(long, value_name = "NAME")]
     run: Option<String>,
-    /// The namespace to which CloudWatch's PutMetricData sends it.
+    /// The namespace of a custom metric, as sent with CloudWatch's PutMetricData.
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
     /// A dimension of the metric. May be repeated.
@@ -94,36 +96,36 @@ pub struct Create {
     /// Values above this one breach the threshold. A latency can be a time, such as 50ms.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     above: Option<String>,
-    /// The same, including this value.
+    /// Like --above, but including this value.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     at_least: Option<String>,
-    /// Values below this one breach it.
+    /// Values below this one breach the threshold.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     below: Option<String>,
-    /// The same, including this value.
+    /// Like --below, but including this value.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     at_most: Option<String>,
     /// The time over which the statistic is computed.
     #[arg(long, value_name = "TIME", default_value = "1m")]
     period: Span,
-    /// So many of the last periods count.
+    /// Number of recent periods to evaluate.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     periods: u32,
-    /// So many of them must breach the threshold [default: all].
+    /// How many of these periods must breach the threshold [default: all].
     #[arg(long, value_name = "NUMBER")]
     breaches: Option<u32>,
-    /// What a period without data means.
+    /// How to treat a period without data.
     #[arg(long, default_value = "missing", value_parser = table::one_of::<Missing>(&["missing", "ignore", "breaching", "not-breaching"]))]
     missing: Missing,
-    /// What the alarm means, for people.
+    /// A description of the alarm.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// Replace the alarm of this name. It keeps its state and its history.
+    /// Replace an existing alarm with this name, keeping its state and history.
     #[arg(long)]
     update: bool,
 }
 
-/// Runs a subcommand.
+/// Runs a `cluster alarm` subcommand.
 pub async fn execute(global: &Global, command: AlarmCommand) -> Result<()> {
     let alarm = match command {
         AlarmCommand::List => return list(global).await,
@@ -138,6 +140,7 @@ pub async fn execute(global: &Global, command: AlarmCommand) -> Result<()> {
             client.applied::<Alarm>(Verdict { state, reason, value: None }.of(name)).await?
         }
     };
+
     output::result(global, &alarm, &sentence(&alarm));
     Ok(())
 }
@@ -163,12 +166,14 @@ fn metric(args: &Create) -> Result<Metric> {
         };
         dimensions.push(pair.split_once('=').ok_or_else(wrong)?);
     }
+
     let named = [
         (Metric::ENDPOINT, &args.endpoint),
         (Metric::VARIANT, &args.variant),
         (Metric::JOB, &args.run),
     ];
     dimensions.extend(named.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))));
+
     let namespace = match (&args.namespace, &args.run) {
         (Some(namespace), _) => namespace.as_str(),
         (_, Some(_)) => Metric::TRAINING,
@@ -184,10 +189,11 @@ fn metric(args: &Create) -> Result<Metric> {
             }
         },
     };
+
     Ok(Metric::new(namespace, &args.metric, &dimensions))
 }
 
-/// A number, or a time in the unit of the metric.
+/// Parses a number, or a duration, which is converted to the metric's unit.
 fn threshold(text: &str, metric: &Metric) -> Result<f64> {
     let per_ms = match statistics::unit(metric) {
         "Microseconds" => Some(1e3),
@@ -199,6 +205,7 @@ fn threshold(text: &str, metric: &Metric) -> Result<f64> {
         .ok()
         .zip(per_ms)
         .map(|(time, per_ms)| time.as_millis() as f64 * per_ms);
+
     text.parse().ok().filter(|value: &f64| value.is_finite()).or(time).ok_or_else(|| {
         let or_time = if per_ms.is_some() { ", or a time such as 50ms" } else { "" };
         CliError::usage(format!(
@@ -219,7 +226,8 @@ async fn create(client: &ClusterClient, args: &Create) -> Result<AlarmRecord> {
     let given =
         comparisons.into_iter().find_map(|(comparison, text)| Some((comparison, text.as_deref()?)));
     let (comparison, text) = given.unwrap_or((Comparison::Above, ""));
-    // With a typing error, it would never be raised.
+
+    // Check the names, because an alarm on a misspelled endpoint or variant would never fire.
     if let Some(name) = &args.endpoint {
         let status = client.record::<Endpoint>(&name.to_lowercase()).await?.status;
         let names = Vec::from_iter(status.all_variants().map(|variant| variant.spec.name.as_str()));
@@ -231,6 +239,7 @@ async fn create(client: &ClusterClient, args: &Create) -> Result<AlarmRecord> {
             )));
         }
     }
+
     let rule = Rule {
         threshold: threshold(text, &metric)?,
         metric,
@@ -242,6 +251,7 @@ async fn create(client: &ClusterClient, args: &Create) -> Result<AlarmRecord> {
         missing: args.missing,
         ignores_few_samples: false,
     };
+
     let (name, description) = (name_of(&args.name), args.description.clone().unwrap_or_default());
     let title = Some(args.name.clone()).filter(|title| title != name.as_str());
     let spec = AlarmSpec { title, description, rule: Some(rule), ..AlarmSpec::default() };
@@ -252,6 +262,7 @@ async fn create(client: &ClusterClient, args: &Create) -> Result<AlarmRecord> {
 async fn list(global: &Global) -> Result<()> {
     let mut all = starter::all::<Alarm>(global).await?;
     all.sort_by(|a, b| title(a).cmp(title(b)));
+
     let row = |alarm: &AlarmRecord| {
         let (status, rule) = (&alarm.status, alarm.spec.rule.as_ref().map(Rule::to_string));
         let owner = alarm.parent.as_ref().map(|it| format!("set by the {} `{}`", it.kind, it.id));
@@ -268,6 +279,7 @@ async fn list(global: &Global) -> Result<()> {
             reason,
         ]
     };
+
     output::list_of_projects(
         global,
         &all,
@@ -282,17 +294,20 @@ async fn list(global: &Global) -> Result<()> {
 async fn show(global: &Global, name: &str) -> Result<()> {
     let client = Reader::find(global).await?;
     let alarm = client.record::<Alarm>(name_of(name).as_str()).await?;
+
     let mut values = Vec::new();
     if let Some(rule) = &alarm.spec.rule {
         let periods = client.datapoints(&rule.reading(api::now_ms())).await?;
         values.extend(periods.into_iter().map(|point| point.map(|point| point.value)));
     }
+
     if global.json {
         let mut document = json!(alarm);
         document["values"] = json!(values);
         output::json(&document);
         return Ok(());
     }
+
     output::line(&sentence(&alarm));
     if !alarm.spec.description.is_empty() {
         output::line(&output::cell(&alarm.spec.description));
@@ -303,6 +318,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
             Vec::from_iter(last.map(|value| value.map_or("-".to_owned(), |it| metric.shown(it))));
         output::line(&format!("the last periods, the oldest first: {}", last.join(", ")));
     }
+
     let changes = alarm.status.history.iter().rev();
     let rows =
         changes.map(|it| vec![output::ago(it.time_ms), it.to.to_string(), it.reason.clone()]);

@@ -1,4 +1,5 @@
-//! `cluster audit` and `cluster renew-key`.
+//! `cluster audit` searches and verifies the hash-chained audit log. `cluster renew-key` rotates
+//! the store's encryption key.
 
 mod follow;
 
@@ -20,7 +21,7 @@ use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// So many problems are printed.
+/// The maximum number of integrity problems to print.
 const PROBLEMS_MAX: usize = 20;
 
 /// Arguments of `cluster audit`.
@@ -28,13 +29,13 @@ const PROBLEMS_MAX: usize = 20;
 pub struct Audit {
     /// Only entries that have this text in any field.
     text: Option<String>,
-    /// Only those of this user, key or job.
+    /// Only entries of this user, key or job.
     #[arg(long)]
     user: Option<String>,
     /// Only this action, such as `submit`, `delete` or `PutObject`.
     #[arg(long)]
     action: Option<String>,
-    /// Only those whose target contains this text, such as `job/digits` or `s3://data/`.
+    /// Only entries whose target contains this text, such as `job/digits` or `s3://data/`.
     #[arg(long)]
     target: Option<String>,
     /// Only changes, or only refusals.
@@ -51,10 +52,10 @@ pub struct Audit {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// Then keep printing new entries, also across changes of the leader.
+    /// Keep printing new entries, even across leader changes.
     #[arg(long, short, conflicts_with = "until")]
     follow: bool,
-    /// Print all entries that earlier calls with this file have not printed, and note the last one in it.
+    /// Print all entries since the last call with this file, and save the new position in it.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["until", "limit"])]
     cursor: Option<PathBuf>,
     /// Check that no entry of the whole log was changed or removed.
@@ -67,7 +68,8 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
     if args.since.zip(until_ms).is_some_and(|(since, until)| since >= until) {
         return Err(CliError::usage("--since must be earlier than --until"));
     }
-    // The project may have been removed.
+
+    // Connect without --project, which may name a project that has been removed.
     let whole = Global { project: None, ..global.clone() };
     if args.verify {
         let client = Reader::find(&whole).await?;
@@ -75,6 +77,7 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         let note = |Entry { event, .. }: &Entry| format!("`{}`: {}", event.target, event.detail);
         let notes: Vec<String> = notes.iter().rev().map(note).collect();
         notes.iter().for_each(|note| eprintln!("note: {}", output::cell(note)));
+
         let (entries, hash) = (head.number, &head.hash);
         if global.json {
             let ok = problems.is_empty();
@@ -90,6 +93,7 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         }
         return check(&problems).map_err(CliError::told_by_result);
     }
+
     let limit = args.limit as usize;
     let search = Search {
         user: args.user.unwrap_or_default(),
@@ -102,7 +106,7 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         until_ms,
         before: None,
         after: None,
-        // One more tells whether there are older ones.
+        // One extra entry reveals whether there are older matches.
         limit: limit + 1,
     };
     let print = |entry: &Entry| {
@@ -110,12 +114,14 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
             output::result(global, entry, &output::cell(&row(entry).join("  ")));
         }
     };
+
     if args.follow {
-        // A reader would keep a stopped cluster from starting.
+        // Require a running cluster: reading a stopped cluster's files would keep it from starting.
         let client = connect(&whole).await?;
         if let Some(cursor) = &args.cursor {
             return Follower::at(&client, cursor)?.follow(print).await;
         }
+
         let newest =
             client.audit(Some(Search { limit: 1, ..Search::default() })).await?.entries.pop();
         let before = Some(newest.as_ref().map_or(0, |it| it.number) + 1);
@@ -124,16 +130,19 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         check(&past.problems)?;
         return Follower::after(&client, newest).follow(print).await;
     }
+
     let client = Reader::find(&whole).await?;
     if let Some(cursor) = &args.cursor {
         return Follower::at(&client, cursor)?.catch_up(print).await;
     }
+
     let Page { mut entries, problems, .. } = client.audit(Some(search)).await?;
     if entries.len() > limit {
         eprintln!("older entries match, too: raise --limit, or use --until");
     }
     entries.truncate(limit);
     entries.reverse();
+
     let header =
         ["entry", "time", "who", "project", "from", "action", "target", "outcome", "detail"];
     output::list(global, &entries, &header, row, "no entry matches");
@@ -159,24 +168,29 @@ fn check(problems: &[String]) -> Result<()> {
     if problems.is_empty() {
         return Ok(());
     }
+
     let mut text = problems[..problems.len().min(PROBLEMS_MAX)].join("; ");
     if problems.len() > PROBLEMS_MAX {
         text += &format!("; and {} more", problems.len() - PROBLEMS_MAX);
     }
+
     let error = CliError::new(ExitClass::Corrupt, format!("the audit log is damaged: {text}"));
     Err(error.with_hint("compare the folder `audit` of the store with a backup, and restore it"))
 }
 
-/// `cluster renew-key`.
+/// Runs `cluster renew-key`.
 pub async fn renew_key(global: &Global) -> Result<()> {
     let (access, section) = Access::find(global)?;
     access.cluster_token()?;
-    // The renewal must be in the audit log, so the cluster must answer.
+
+    // The renewal must be recorded in the audit log, so reach the cluster first.
     let client = Reader::open(global, &access).await?;
     let renewal = Store::open(&section, &section.uri)?.renew_key().await?;
+
     let (former, new) = (&renewal.former_key_id, &renewal.key_id);
     let (who, detail) = (Who::from(client.caller()), format!("from key {former} to key {new}"));
     let events = vec![Event::new(who, Outcome::Changed, "renew-key", "store", &detail)];
+
     let text = format!(
         "the store now writes under key `{new}`, and keeps key `{former}` for what was written before; \
          you can remove the former key from the hosts"

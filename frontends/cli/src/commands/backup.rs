@@ -1,4 +1,5 @@
-//! `cluster backup`: copies the records and the store of a cluster, also while it runs.
+//! `cluster backup` copies a cluster's records (its metadata) and its object store, even while the
+//! cluster runs.
 
 mod buckets;
 mod copy;
@@ -31,7 +32,7 @@ use crate::error::{CliError, Context, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// `cluster backup`.
+/// Arguments of `cluster backup`.
 #[derive(Debug, Args)]
 pub struct Backup {
     /// A new or empty folder, or s3://BUCKET/PREFIX.
@@ -41,22 +42,25 @@ pub struct Backup {
     pub without_store: bool,
 }
 
-/// Makes the backup.
+/// Runs `cluster backup`.
 pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let (access, section) = Access::find(global)?;
-    // A key reaches only parts of the store.
+    // Require the cluster token, because a user's key can read only parts of the store.
     let token = access.cluster_token()?;
     let client = Reader::open(global, &access).await?;
+
     let from = open_raw(&section, &access.store_uri)?;
     let folder = open_place(&section, &from, &access.store_uri, &args.to)?;
     if !is_empty(&folder.top, &args.to).await? {
         let text = format!("`{}` is not empty: each backup needs a folder of its own", args.to);
         return Err(CliError::new(ExitClass::Conflict, text));
     }
+
     let is_closed = close(&client.in_project(""), &args.to).await?;
     let (key, to) = (StoreKey::load(&section.encryption)?, folder.objects(&section, "")?);
     let Copied { reply, count, objects, buckets, missing } =
         copy::copy(&client, (from, key), Target::Folder(to), !args.without_store).await?;
+
     let manifest = Manifest {
         created_ms: output::now_ms(),
         term: reply.term,
@@ -71,6 +75,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     folder.top.put(RECORDS, reply.records.into()).await?;
     let (id, packed) = manifest.pack()?;
     folder.top.put(MANIFEST, packed.into()).await?;
+
     let (objects, bytes) = (manifest.objects.len(), size(&manifest));
     let document = json!({
         "id": id, "backup": args.to, "records": count, "objects": objects, "bytes": bytes, "missing": missing,
@@ -84,6 +89,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
         output::bytes(bytes)
     );
     output::result(global, &document, &text);
+
     if missing.is_empty() {
         return Ok(());
     }
@@ -92,11 +98,15 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     Err(CliError::new(ExitClass::Corrupt, text).with_hint(hint).told_by_result())
 }
 
-/// Closes the place before it has anything. A leader of an earlier release cannot. Then the backup goes on, with a warning, only
-/// if no project can read it there.
+/// Blocks project members from reading `location`, before anything is written there. Returns
+/// whether that succeeded.
+///
+/// A leader running an older release cannot do this. The backup then continues with a warning, but
+/// only if no project can read the location anyway.
 async fn close(client: &ClusterClient, place: &str) -> Result<bool> {
     let uri = team::address_of(place)?;
     let Err(error) = team::close(client, &uri).await else { return Ok(true) };
+
     let is_reached = match uri.strip_prefix("file://").map(Path::new) {
         _ if !client.whoami().await?.are_roles_on => false,
         None => true,
@@ -105,11 +115,13 @@ async fn close(client: &ClusterClient, place: &str) -> Result<bool> {
             folders.map(|it| store::reach::without_links(&it)).any(|it| path.starts_with(it))
         }
     };
+
     let text = format!("cannot close `{place}` to the members of projects: {}", error.message());
     if is_reached {
         let hint = "nothing was copied, because they could read it there: choose a folder that belongs to no project";
         return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
     }
+
     eprintln!(
         "warning: {text}; before roles let a project reach it, run `cluster roles close {place}`"
     );
@@ -120,7 +132,7 @@ fn size(manifest: &Manifest) -> u64 {
     manifest.objects.values().map(|sum| sum.bytes).sum::<u64>() + manifest.records.bytes
 }
 
-/// Opens the place for a backup of `store`, and creates it if it is a folder.
+/// Opens the destination for a backup of `store`, and creates it if it is a local folder.
 fn open_place(
     section: &api::config::StoreSection,
     store: &Store,
@@ -133,13 +145,14 @@ fn open_place(
             let existing = path.ancestors().find_map(|folder| folder.canonicalize().ok());
             existing.is_some_and(|folder| folder.starts_with(root))
         }
-        // There, the cluster's own bucket is a folder of the store.
+        // If the store is not in S3, the bucket `cohort` is a folder inside the store.
         _ if is_outside_s3(store_uri) && Path::new(name).starts_with("s3://cohort") => true,
         _ => Path::new(name).starts_with(store_uri),
     };
     if is_inside {
         return Err(CliError::usage(format!("`{name}` is inside the store: choose another place")));
     }
+
     Folder::path(name).into_iter().try_for_each(make_private_folder)?;
     Folder::open(section, name)
 }

@@ -24,10 +24,10 @@ use crate::error::{CliError, Context, Result};
 use crate::output;
 use crate::signals::Signals;
 
-/// It travels in a variable, and Linux limits those to 128 KiB.
+/// The Dockerfile is passed in an environment variable, which Linux limits to 128 KiB.
 const DOCKERFILE_BYTES_MAX: usize = 120_000;
 
-/// `cluster build`.
+/// Arguments of `cluster build`.
 #[derive(Debug, Default, Args)]
 pub struct Build {
     /// The folder with the files that the Dockerfile copies.
@@ -38,7 +38,7 @@ pub struct Build {
     /// The Dockerfile; `-` is standard input [default: FOLDER/Dockerfile, or FOLDER/Containerfile].
     #[arg(short, long)]
     file: Option<PathBuf>,
-    /// The value of an ARG; without a value, that of this shell's variable. It is no secret.
+    /// Set an ARG. KEY alone takes its value from this shell. Do not use this for secrets.
     #[arg(long, value_name = "KEY[=VALUE]")]
     build_arg: Vec<String>,
     /// Build this stage [default: the last one].
@@ -75,6 +75,7 @@ impl Build {
             false => std::fs::read_to_string(&path),
         };
         let text = text.or_usage(format!("cannot read `{}`", path.display()))?;
+
         if text.len() > DOCKERFILE_BYTES_MAX || text.contains('\0') {
             let (path, most) = (path.display(), DOCKERFILE_BYTES_MAX);
             let text = format!("`{path}`: expected a text of at most {most} bytes");
@@ -83,12 +84,13 @@ impl Build {
         Ok(text)
     }
 
-    /// The options of the module, besides the names.
+    /// Returns the options for the Python build module, except for the image tags.
     fn options(&self) -> Vec<String> {
         let with_value = |given: &String| match given.contains('=') {
             true => Some(given.clone()),
             false => Some(format!("{given}={}", std::env::var(given).ok()?)),
         };
+
         let arguments = self.build_arg.iter().filter_map(with_value);
         let arguments = arguments.map(|pair| format!("--build-arg={pair}"));
         arguments
@@ -99,7 +101,8 @@ impl Build {
     }
 }
 
-/// Shows the progress of a build, and returns the first name and the digest of its image. Exits if a step fails.
+/// Builds an image and shows the progress. Returns the image's first name and its digest. Exits the
+/// process if a build step fails.
 async fn make(
     global: &Global,
     args: &Build,
@@ -110,10 +113,12 @@ async fn make(
     let no_folder = || CliError::usage(format!("`{}` is no folder", args.folder.display()));
     let folder = folder.ok_or_else(no_folder)?;
     let ignored = Ignored::of(&folder, &args.path())?;
+
     let (access, store, client) = Access::connected(global).await?;
     let kept = Kept::new(&access, &client).await?;
     let names = args.tag.iter().map(|name| kept.tag(name)).collect::<Result<Vec<_>>>()?;
     let first = names.first().ok_or_else(|| CliError::usage("name the image with -t NAME"))?;
+
     options.extend(names.iter().map(|it| format!("--tag={}:{}", it.repository, it.version())));
     options.extend(args.options());
     options.push(format!("--address={}", kept.address));
@@ -137,6 +142,7 @@ async fn make(
         queue,
         ..CommandSpec::of_module(name, BUILD_MODULE, options)
     };
+
     let mut signals = Signals::new()?;
     let started = Started::submit(&client, &spec).await?;
     let status = follow(global, &client, &started, &mut signals, false).await?;
@@ -146,11 +152,12 @@ async fn make(
         }
         let cause = status.first_cause.as_ref().map(|failure| &failure.cause);
         if matches!(cause, Some(ExitCause::Code { code: 1, .. })) {
-            // Its last line has said why.
+            // The build's last output line has already explained the failure.
             std::process::exit(ExitClass::JobFailed.code().into());
         }
     }
+
     conclude(global, &spec.name, None, status)?;
-    let digest = kept.find(first).await?.0;
+    let (digest, _) = kept.find(first).await?;
     Ok((format!("{}:{}", first.repository, first.version()), digest))
 }

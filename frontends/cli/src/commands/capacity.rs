@@ -1,4 +1,5 @@
-//! `cluster capacity`: starts and stops workers with a hook, as the queue needs them. `coordinator_core::capacity` decides.
+//! `cluster capacity` autoscales a pool of workers to fit the queue. `coordinator_core::capacity`
+//! makes the decisions, and a *hook* (an external program) starts, stops and lists the machines.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -23,41 +24,41 @@ use crate::output;
 use crate::processes::own_program;
 use crate::signals::Signals;
 
-/// The hooks that the program contains.
+/// The name and script of each hook that is embedded in the binary.
 const SHIPPED: [(&str, &str); 2] = [
     ("slurm", include_str!("../../examples/capacity/slurm.sh")),
     ("k8s", include_str!("../../examples/capacity/k8s.sh")),
 ];
-/// A call of the hook that takes longer has failed.
+/// A hook call that takes longer than this has failed.
 const HOOK_WAIT: Duration = Duration::from_secs(300);
-/// A machine's name has 12 more characters, and 63 at most.
+/// A machine's name adds 12 characters to the pool's name, and is limited to 63.
 const POOL_CHARS_MAX: usize = 51;
 
-/// `cluster capacity`.
+/// Arguments of `cluster capacity`.
 #[derive(Debug, Args)]
 pub struct Capacity {
-    /// The names of the workers begin with it. Each `cluster capacity` needs another one.
+    /// The prefix of the workers' names. Each `cluster capacity` needs its own.
     #[arg(long, value_name = "NAME", default_value = "pool")]
     pool: Name,
-    /// The most machines, 1 to 1000.
+    /// Maximum number of machines, 1 to 1000.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
     max: u16,
-    /// Keep so many machines, even without work.
+    /// Keep this many machines, even without work.
     #[arg(long, value_name = "N", default_value_t = 0)]
     min: u16,
-    /// The slots of each [default: one for each GPU, or else for each processor, or else 1].
+    /// Slots per machine [default: one per GPU, or else one per CPU, or else 1].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     slots: Option<u32>,
-    /// The processor cores of each [default: not known].
+    /// CPU cores per machine [default: not known].
     #[arg(long, value_name = "N")]
     cpus: Option<u32>,
-    /// The memory of each [default: not known].
+    /// Memory per machine [default: not known].
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
-    /// The GPUs of each.
+    /// GPUs per machine.
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=1024))]
     gpus: u32,
-    /// Their model, such as H200, for work that asks for a kind.
+    /// The GPU model, such as H200, for work that requests a specific kind.
     #[arg(long, value_name = "KIND")]
     gpu_kind: Option<String>,
     /// A label of the workers. May be repeated.
@@ -65,13 +66,13 @@ pub struct Capacity {
     label: Vec<(String, String)>,
     #[command(flatten)]
     prices: PriceFlags,
-    /// Give a machine back after so long without work.
+    /// Release a machine after this long without work.
     #[arg(long, value_name = "TIME", default_value = "10m")]
     idle: Span,
-    /// Give a machine back if it has no usable worker for so long.
+    /// Release a machine that has had no usable worker for this long.
     #[arg(long, value_name = "TIME", default_value = "30m")]
     start_timeout: Span,
-    /// How often to look at the queue and the machines.
+    /// How often to poll the queue and the machines.
     #[arg(long, value_name = "TIME", default_value = "10s")]
     every: Span,
     /// `slurm` with options of sbatch, `k8s` with options of kubectl, or your own program. It gets two more arguments:
@@ -97,6 +98,7 @@ impl Capacity {
         } else {
             None
         };
+
         let kind = self.gpu_kind.clone().unwrap_or_default();
         let gpu = |id| Gpu { id, kind: kind.clone(), memory: ByteSize(0) };
         let host = HostResources {
@@ -106,8 +108,9 @@ impl Capacity {
             labels: self.label.iter().cloned().collect(),
             ..HostResources::default()
         };
+
         mistake
-            .map_or_else(|| api::queue::check_labels(&host.labels), Err)
+            .map_or_else(|| api::queue::check_labels(&host.labels).map_err(String::from), Err)
             .map_err(CliError::usage)?;
         let (idle_ms, start_ms) = (self.idle.as_millis(), self.start_timeout.as_millis());
         Ok(Pool { name, min, max, slots: self.slots(), host, idle_ms, start_ms })
@@ -118,7 +121,7 @@ impl Capacity {
         counts.chain([1]).find(|count| *count > 0).unwrap_or(1)
     }
 
-    /// The flags of `cluster join` for a machine. None has a space or needs quotes.
+    /// Returns the `cluster join` flags for a machine. No flag contains a space or needs quotes.
     fn worker_flags(&self, name: &str) -> String {
         let mut flags = vec![format!("--name={name}"), format!("--slots={}", self.slots())];
         flags.extend(self.label.iter().map(|(key, value)| format!("--label={key}={value}")));
@@ -134,6 +137,7 @@ impl Capacity {
         let mut hook = Command::new(shipped.map_or(program.as_str(), |_| "bash"));
         hook.args(shipped.iter().flat_map(|text| ["-c", *text, program.as_str()]));
         hook.args(arguments).args([verb, name]).env("COHORT_PROGRAM", own_program()?);
+
         if verb == "start" {
             hook.env("COHORT_WORKER_FLAGS", self.worker_flags(name));
             hook.env("COHORT_GPUS", self.gpus.to_string());
@@ -142,17 +146,21 @@ impl Capacity {
                 "COHORT_MEMORY_MIB",
                 self.memory.map_or(0, |it| it.0.div_ceil(1 << 20)).to_string(),
             );
-            // The pods of `cluster launch k8s` have the cluster's settings.
+            // The pods of `cluster launch k8s` already have the cluster's settings, and need no
+            // invitation.
             if program != "k8s" {
                 let invitation = invitation(access, self.start_timeout, None, 1).await?;
                 hook.env("COHORT_INVITATION", invitation.to_string());
             }
         }
-        // Not pipes, which a worker that the hook leaves in the background would keep open.
+
+        // Capture the output in a file. A worker that the hook leaves running would keep a pipe
+        // open.
         let out = tempfile::NamedTempFile::new().or_internal("cannot create a file")?;
         hook.stdout(out.reopen().or_internal("cannot open a file")?);
-        // In a group of its own, so that Ctrl-C does not reach such a worker.
+        // Use a separate process group, so that Ctrl-C does not reach such a worker.
         let ended = hook.stdin(Stdio::null()).process_group(0).kill_on_drop(true).status();
+
         let called = format!("`{program} {verb} {name}`");
         let ended = tokio::time::timeout(HOOK_WAIT, ended).await;
         let ended =
@@ -168,7 +176,7 @@ impl Capacity {
     }
 }
 
-/// Runs until it is interrupted. The machines then stay, and the next call finds them.
+/// Scales the pool until interrupted. The machines then keep running, and the next run adopts them.
 pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
     let mut scaler = Scaler::new(args.pool()?);
     let (access, _) = Access::find(global)?;
@@ -177,12 +185,14 @@ pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
         super::join::authority(&access)?;
     }
     let (client, mut signals) = (access.connect().await?, Signals::new()?);
-    // What is wrong at the beginning is the user's mistake. Later errors may pass.
+
+    // If the first listing fails, the setup is wrong. Later errors may be transient.
     let mut listed = Ok(list(args, &access).await?);
     let (pool, mut told) = (&args.pool, String::new());
     let text =
         format!("pool `{pool}` follows the queue with {} to {} machines", args.min, args.max);
     output::result(global, &json!({ "event": "pool", "pool": pool }), &text);
+
     loop {
         let done = async { round(global, args, &access, &client, &mut scaler, &listed?).await };
         let failure = done.await.err().map(|error| error.message().to_owned()).unwrap_or_default();
@@ -190,6 +200,7 @@ pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
             eprintln!("warning: {failure}; trying again");
         }
         told = failure;
+
         tokio::select! {
             () = signals.wait() => return Ok(()),
             () = tokio::time::sleep(args.every.0) => {}
@@ -200,12 +211,12 @@ pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
 
 async fn list(args: &Capacity, access: &Access) -> Result<BTreeSet<Name>> {
     let text = args.call(access, "list", args.pool.as_str()).await?;
-    // Also the JSON of a cloud's command line.
+    // Splitting at punctuation also finds the names in the JSON output of a cloud's CLI.
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
     Ok(words.filter_map(|word| word.parse().ok()).collect())
 }
 
-/// A machine that is gone must not keep its identity.
+/// Revokes the worker identity of a machine that no longer exists.
 async fn revoke(client: &ClusterClient, name: &Name) {
     if client.record::<WorkerIdentity>(name.as_str()).await.is_ok()
         && let Err(error) = super::identities::remove(client, name.as_str()).await
@@ -222,10 +233,12 @@ async fn round(
     scaler: &mut Scaler,
     listed: &BTreeSet<Name>,
 ) -> Result<()> {
-    // In this order, work that is placed in between gets no machine of its own.
+    // Read the workers before the queue, so that work scheduled in between gets no extra machine.
     let workers = client.workers().await.inspect_err(|_| scaler.leader_failed())?;
     let waiting = client.queue().await?.waiting;
-    // A cloud can take a machine back by itself. A leader of an earlier release knows no identities.
+
+    // A cloud can reclaim a machine at any time. Errors are ignored, because a leader running an
+    // older release has no worker identities.
     for found in client.all::<WorkerIdentity>().await.unwrap_or_default() {
         let is_there = listed.contains(&found.name)
             || workers.iter().any(|it| it.name == found.name && it.attached);
@@ -235,6 +248,7 @@ async fn round(
             revoke(client, &found.name).await;
         }
     }
+
     let mut failure = None;
     for step in scaler.decide(listed, &workers, &waiting, Millis(api::now_ms())) {
         let (event, name, reason, done) = match &step {
@@ -261,6 +275,7 @@ async fn round(
                 ("stopped", name, *why, Ok(()))
             }
         };
+
         match done {
             Ok(()) => {
                 let document = json!({ "event": event, "worker": name, "reason": reason });
@@ -269,5 +284,6 @@ async fn round(
             Err(error) => failure = Some(error),
         }
     }
+
     failure.map_or(Ok(()), Err)
 }

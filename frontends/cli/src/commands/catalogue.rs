@@ -1,4 +1,4 @@
-//! `cluster catalogue`: the pretrained models that the coordinators offer.
+//! `cluster catalogue` lists and describes the pretrained models that the coordinators offer.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn fetch(access: &Access) -> Result<Catalogue> {
     Ok(Catalogue(entries.await.map_err(|error| http::no_answer(&url, &error))?.into()))
 }
 
-/// That of the cluster. If none runs, the one that it would have.
+/// Returns the running cluster's catalogue, or else the one in the cluster's configuration.
 async fn find(global: &Global) -> Result<Catalogue> {
     let mut config = global.config.clone();
     match Access::find(global) {
@@ -31,16 +31,17 @@ async fn find(global: &Global) -> Result<Catalogue> {
         Ok((access, _)) => return fetch(&access).await,
         Err(_) => {}
     }
+
     let config = load_config(&Global { config, ..global.clone() })?;
     Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)
 }
 
-/// The entry with an id.
 async fn entry(global: &Global, id: &str) -> Result<Entry> {
     find(global).await?.entry(id).cloned().map_err(|text| CliError::new(ExitClass::NotFound, text))
 }
 
-/// The model that `catalogue://ID` means, and its task unless it writes text. `None`: it is another text.
+/// Resolves `catalogue://ID` to a hub model and, unless the model generates text, its task. Returns
+/// `None` if `uri` has a different scheme.
 pub(super) async fn model(
     global: &Global,
     text: &str,
@@ -51,6 +52,7 @@ pub(super) async fn model(
         let hint = format!("`cluster catalogue {id}` says how");
         return Err(CliError::usage(untrained(&model)).with_hint(hint));
     }
+
     let task = Some(task).filter(|task| !task.ends_with("-generation"));
     Ok(Address::parse(&format!("hf://{model}"))?.map(|address| (address, task)))
 }
@@ -60,10 +62,12 @@ pub async fn show(global: &Global, args: &args::Catalogue) -> Result<()> {
     if let Some(id) = &args.id {
         return describe(global, &entry(global, id).await?, args.job);
     }
+
     let (catalogue, task) = (find(global).await?, args.task.as_deref());
     if let Some(task) = task.filter(|task| !catalogue.tasks().contains(task)) {
         return Err(CliError::usage(unknown("task", task, &catalogue.tasks())));
     }
+
     let found = Vec::from_iter(catalogue.search(args.search.as_deref().unwrap_or_default(), task));
     let row = |it: &&Entry| {
         vec![it.id.clone(), it.task.clone(), it.licence.clone(), it.marks().join(", ")]
@@ -80,6 +84,7 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
         output::result(global, &serde_json::json!({ "job": job }), &job);
         return Ok(());
     }
+
     let quoted = |word: &str| output::cell(&shlex::try_quote(word).unwrap_or_default());
     let mut lines = vec![format!("{id}: {}\n", output::cell(&entry.description))];
     let (model, marks) = (format!("hf://{}", entry.model), entry.marks().join(", "));
@@ -87,6 +92,7 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
         [("model", &model), ("task", &entry.task), ("licence", &entry.licence), ("notes", &marks)];
     let facts = facts.into_iter().filter(|(_, value)| !value.is_empty());
     lines.extend(facts.map(|(name, value)| format!("{name:9}{}", output::cell(value))));
+
     if entry.gated {
         lines.push("\nAccept its terms on the hub, and set HF_TOKEN.".into());
     }
@@ -96,6 +102,7 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
              cluster catalogue {id} --job > job.toml\n  cluster submit job.toml --follow"
         ));
     }
+
     let commands = entry.commands(quoted).replace('\n', "\n  ");
     lines
         .push(format!("\nDeploy it, and send a request to the URL that is printed:\n  {commands}"));

@@ -7,18 +7,20 @@ use crate::certificates::{Authority, ensure_token, read_authorities};
 use crate::error::Result;
 use crate::output;
 
-/// Creates what is missing and keeps what exists, unless it is asked to renew.
+/// Creates the missing files. Existing ones are kept, unless renewal is requested.
 pub fn create(global: &Global, args: &Certs) -> Result<()> {
     let hosts: Vec<Name> = args.hosts.iter().map(|host| host.parse()).collect::<Result<_, _>>()?;
     if args.new_authority || args.drop_former_authorities {
         return change_authority(global, args);
     }
+
     if args.renew {
-        // A new authority would sign certificates that no host accepts.
+        // Fail if there is no authority, because no host would accept a new one's certificates.
         read_authorities(&args.output)?;
     }
     let authority = Authority::open(&args.output)?;
     ensure_token(&args.output.join("token"))?;
+
     for host in &hosts {
         let tls = match args.renew {
             true => authority.renew(host.as_str(), &args.names)?,
@@ -28,6 +30,7 @@ pub fn create(global: &Global, args: &Certs) -> Result<()> {
         let text = format!("{host}: {} and {}", tls.certificate.display(), tls.key.display());
         output::result(global, &document, &text);
     }
+
     if !global.json {
         output::line(&format!(
             "copy `ca.pem`, `token` and the host's two files to each host; keep \
@@ -43,6 +46,7 @@ fn change_authority(global: &Global, args: &Certs) -> Result<()> {
         true => Authority::replace(&args.output).map(|_| ", and then renew their certificates")?,
         false => Authority::drop_former(&args.output).map(|()| "")?,
     };
+
     let ca = args.output.join("ca.pem");
     let text = format!("copy `{}` to all hosts{next}", ca.display());
     output::result(global, &serde_json::json!({ "ca": ca }), &text);

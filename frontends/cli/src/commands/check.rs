@@ -22,29 +22,31 @@ use crate::args::{Global, QueueFlags};
 use crate::error::{CliError, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
-/// Longer times are of no use, and could not be added to the clock's.
+/// The limit for --time and --timeout. Longer times are of no use, and could overflow an `Instant`.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// `cluster check …`.
+/// Subcommands of `cluster check`.
 #[derive(Debug, Subcommand)]
 pub enum CheckCommand {
     /// Test the GPUs of this machine, and print a report that can be pasted into a bug report. Needs a cluster only with --cluster.
     Gpu(CheckGpu),
 }
 
-/// `cluster check gpu`.
+/// Arguments of `cluster check gpu`.
 #[derive(Debug, Args)]
 pub struct CheckGpu {
     /// Run only these parts, such as operations,speed.
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
     only: Vec<Stage>,
-    /// The matrices and the sums grow while each of the two measurements fits into this time.
+    /// Time budget for the speed test, and again for the all-reduce. Sizes grow for as long as they
+    /// fit.
     #[arg(long, value_name = "TIME", default_value = "30s")]
     time: Span,
-    /// The largest sum of the all-reduce.
+    /// The largest buffer for the all-reduce.
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     max_size: ByteSize,
-    /// A part fails if it makes no progress for so long. With --cluster, it is also the longest wait in the queue.
+    /// A part fails if it makes no progress for this long. With --cluster, this also limits the
+    /// wait in the queue.
     #[arg(long, value_name = "TIME", default_value = "3m")]
     timeout: Span,
     /// Instead, run the all-reduce over the GPUs of all workers of the running cluster, as a command in its queue.
@@ -52,26 +54,26 @@ pub struct CheckGpu {
     cluster: bool,
     #[command(flatten, next_help_heading = "With --cluster")]
     queue: QueueFlags,
-    /// Be a process of that command.
+    /// Run as one rank of the command that --cluster submits.
     #[arg(long, hide = true)]
     as_rank: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Stage {
-    /// Compare every operation and its gradients with the processor.
+    /// Compare every operation and its gradients with the CPU.
     Operations,
-    /// Test that a text gets the same tokens alone and in a batch.
+    /// Test that a prompt gets the same tokens alone and in a batch.
     Serving,
     /// Measure matrix products.
     Speed,
-    /// Measure sums over all GPUs.
+    /// Measure the all-reduce across all GPUs.
     AllReduce,
     /// Train twice, and kill a rank.
     Training,
 }
 
-/// Runs one of its commands.
+/// Runs `cluster check gpu`.
 pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Result<()> {
     if args.time.0.max(args.timeout.0) > TIME_MAX || args.timeout.0.is_zero() {
         return Err(CliError::usage(
@@ -81,6 +83,7 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
     if args.max_size.0 < 8 {
         return Err(CliError::usage(format!("--max-size {}: expected at least 8B", args.max_size)));
     }
+
     let queue = args.queue.chosen().map_err(CliError::usage)?;
     if args.cluster {
         return hosts::check(global, &args, queue).await;
@@ -91,16 +94,18 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
     } else if args.as_rank {
         return rank::run(&args).await;
     }
+
     let mut report = Report::begin(global.json);
     let host = describe().await.map_err(|why| CliError::internal(anonymous(&why)))?;
     let (usable, without_nccl) = (usable(&host), host.without_nccl.clone());
-    // A strict job needs GPUs of one kind.
+    // Strict determinism needs GPUs of one model.
     let are_alike = host.gpus.iter().all(|gpu| gpu.name == host.gpus[0].name);
     report.host(None, host, LockedMemory::raise());
     let alone = match usable.len() {
         0 | 1 => Some("this host has one usable GPU".to_owned()),
         _ => without_nccl,
     };
+
     let mut signals = Signals::new()?;
     for stage in Stage::value_variants() {
         let name = stage.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default();
@@ -114,6 +119,7 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
             report.add(State::Skipped, &name, None, reason);
             continue;
         }
+
         eprintln!("checking {name} ...");
         let work = async {
             match stage {
@@ -129,6 +135,7 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
                 }
             }
         };
+
         let is_interrupted = tokio::select! {
             () = work => false,
             () = signals.wait() => true,
@@ -139,6 +146,7 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
             std::process::exit(EXIT_INTERRUPTED);
         }
     }
+
     report.end()
 }
 

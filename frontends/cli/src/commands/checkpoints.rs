@@ -1,3 +1,4 @@
+//! Commands that list, verify, compare, export and clean up a job's checkpoints:
 //! `cluster checkpoints` and `cluster checkpoint verify|diff|export|gc`.
 
 use std::path::Path;
@@ -22,10 +23,11 @@ use crate::error::{CliError, Context, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// `cluster checkpoints JOB`.
+/// Runs `cluster checkpoints JOB`.
 pub async fn list(global: &Global, job: &str) -> Result<()> {
     let client = Reader::find(global).await?;
     let (_, records) = records(&client, job).await?;
+
     let row = |record: &CheckpointRecord| {
         vec![
             record.fact.step.0.to_string(),
@@ -38,13 +40,15 @@ pub async fn list(global: &Global, job: &str) -> Result<()> {
     };
     let header = ["step", "generation", "size", "written", "state", "manifest"];
     output::list(global, &records, &header, row, "no checkpoints");
+
     if records.is_empty() && !global.json {
         mention_files(&client, job).await;
     }
     Ok(())
 }
 
-/// Most programs save their checkpoints as files, of which the leader has no records.
+/// Points out that the checkpoint files of a command are not listed. Most programs save plain
+/// files, which the leader has no records of.
 async fn mention_files(client: &ClusterClient, job: &str) {
     if find(client, job).await.is_ok_and(|found| matches!(found.spec, Spec::Command(_))) {
         eprintln!(
@@ -54,7 +58,7 @@ async fn mention_files(client: &ClusterClient, job: &str) {
     }
 }
 
-/// `cluster checkpoint …`.
+/// Runs a `cluster checkpoint` subcommand.
 pub async fn run(global: &Global, command: CheckpointCommand) -> Result<()> {
     match command {
         CheckpointCommand::Verify { job, step } => verify(global, &job, step).await,
@@ -73,9 +77,11 @@ async fn export(global: &Global, job: &str, to: &Path, step: Option<u64>) -> Res
         return Err(CliError::usage(text).with_hint(format!("write to `{}`", example.display())));
     }
     check_folder(to)?;
+
     let Opened { records, store, .. } = Opened::find(global, job).await?;
     let record = pick(job, &records, step)?;
     let report = checkpoint::export(&store, &record.fact, to).await?;
+
     let text = format!(
         "wrote the weights of step {} to `{}` ({}), sha256 {}",
         record.fact.step.0,
@@ -87,13 +93,13 @@ async fn export(global: &Global, job: &str, to: &Path, step: Option<u64>) -> Res
     Ok(())
 }
 
-/// The result of reading a checkpoint.
+/// The result of verifying one checkpoint.
 enum Verified {
-    /// It was read, or one of its files does not exist.
+    /// The checkpoint was read, or one of its files is missing.
     Report(VerifyReport),
-    /// The leader has deleted it since it was listed.
+    /// The leader deleted the checkpoint after it was listed.
     Deleted,
-    /// This host has no permission to read it, so it is unknown whether it is damaged.
+    /// This host may not read the checkpoint, so its condition is unknown.
     Unread(CliError),
 }
 
@@ -107,6 +113,7 @@ async fn verify(global: &Global, job: &str, step: Option<u64>) -> Result<()> {
         output::line("no checkpoints");
         mention_files(&opened.client, job).await;
     }
+
     let (mut damaged, mut unread) = (0, None);
     for record in chosen {
         let step = record.fact.step;
@@ -128,6 +135,7 @@ async fn verify(global: &Global, job: &str, step: Option<u64>) -> Result<()> {
         };
         output::result(global, &document, &format!("step {}: {verdict}", step.0));
     }
+
     if damaged > 0 {
         let text = format!("job `{job}` has {}", output::count(damaged, "damaged checkpoint"));
         return Err(CliError::new(ExitClass::Corrupt, text).with_hint(
@@ -162,6 +170,7 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
     let client = Reader::open(global, &access).await?;
     let Workload { id: name, status, .. } = find(&client, job).await?;
     let phase = status.phase;
+
     if delete && !phase.is_terminal() {
         let text =
             format!("job `{job}` is {phase}: its unused files can be deleted after it has ended");
@@ -175,12 +184,14 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
         return Err(CliError::new(ExitClass::Conflict, text)
             .with_hint("try again when `cluster workers` shows that its ranks have ended"));
     }
+
     let store = open_store(&section)?;
     // A running job may still use files of its current generation.
     let ended = match phase.is_terminal() {
         true => status.generation,
         false => Generation(status.generation.0.saturating_sub(1)),
     };
+
     let models = client.models(None).await?;
     let models = models.iter().map(coordinator_core::kinds::model::flat);
     let own = models.filter(|model| model.job == name).map(|model| model.fact.key);
@@ -197,6 +208,7 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
     if delete {
         checkpoint::delete_orphans(&store, &orphans).await?;
     }
+
     if global.json {
         for orphan in &orphans {
             output::json(&json!({
@@ -205,6 +217,7 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
         }
         return Ok(());
     }
+
     let row = |orphan: &store::ObjectInfo| vec![orphan.key.clone(), output::bytes(orphan.bytes)];
     output::table(&["file", "size"], orphans.iter().map(row).collect(), "no unused files");
     if !orphans.is_empty() {
@@ -252,12 +265,14 @@ async fn diff(global: &Global, job: &str, from: Option<u64>, to: Option<u64>) ->
             })?
         }
     };
+
     let report = checkpoint::diff(&store, &first.fact, &second.fact).await?;
     let (from, to) = (first.fact.step, second.fact.step);
     if global.json {
         output::json(&json!({ "from": from, "to": to, "report": report }));
         return Ok(());
     }
+
     let rows = report.differing.iter().map(|tensor| diff_row(&tensor.name, &tensor.difference));
     let header = ["tensor", "difference", "largest difference"];
     output::table(&header, rows.collect(), "no tensor differs");
@@ -290,7 +305,7 @@ fn diff_row(name: &str, difference: &Difference) -> Vec<String> {
 struct Opened {
     client: Reader,
     name: Name,
-    /// In step order.
+    /// The checkpoint records, in step order.
     records: Vec<CheckpointRecord>,
     store: Store,
 }
@@ -310,13 +325,14 @@ impl Opened {
         let digest = Some(fact.manifest_digest.as_str());
         let report = match checkpoint::verify(&self.store, &fact.manifest_key, digest).await {
             Ok(report) => report,
-            // The cluster has recorded it, so it should exist.
+            // The cluster has a record of this checkpoint, so a missing file counts as damage.
             Err(error @ StoreError::NotFound { .. }) => {
                 VerifyReport { problems: vec![error.to_string()], ..VerifyReport::default() }
             }
             Err(error @ StoreError::Denied { .. }) => return Ok(Verified::Unread(error.into())),
             Err(error) => return Err(error.into()),
         };
+
         let is_it = |other: &CheckpointRecord| other.fact.manifest_key == fact.manifest_key;
         if !report.ok && !records(&self.client, self.name.as_str()).await?.1.iter().any(is_it) {
             return Ok(Verified::Deleted);
@@ -325,21 +341,21 @@ impl Opened {
     }
 }
 
-/// A job or a command, by its name or id.
+/// Looks up a job or a command by name or id.
 async fn find(client: &ClusterClient, name: &str) -> Result<Workload<Spec>> {
     let found = named::find(client, &[KIND_JOB, KIND_COMMAND], name, |_| true).await?;
     found.record().or_internal(format!("cannot read the record of `{name}`"))
 }
 
-/// A job's id and its recorded checkpoints, in step order.
+/// Returns a job's id and its recorded checkpoints, in step order.
 async fn records(client: &ClusterClient, job: &str) -> Result<(Name, Vec<CheckpointRecord>)> {
     let id = find(client, job).await?.id;
     let found = client.checkpoints(&id).await?;
     Ok((id, found.into_iter().map(|(_, record)| record).collect()))
 }
 
-/// Opens the store. Returns an error if its folder does not exist. Otherwise an empty folder would
-/// be created, and all checkpoints would seem to be missing.
+/// Opens the store, but fails if its folder does not exist. Creating an empty folder would make all
+/// checkpoints appear to be missing.
 fn open_store(section: &StoreSection) -> Result<Store> {
     let folder = section.uri.strip_prefix("file://").map(Path::new);
     if let Some(folder) = folder.filter(|folder| folder.is_absolute() && !folder.exists()) {
@@ -350,7 +366,7 @@ fn open_store(section: &StoreSection) -> Result<Store> {
     Ok(Store::open(section, &section.uri)?)
 }
 
-/// The checkpoint of a step, or the newest one.
+/// Returns the checkpoint at `step`, or else the newest one.
 fn pick<'a>(
     job: &str,
     records: &'a [CheckpointRecord],
@@ -395,12 +411,16 @@ mod tests {
         let place = |worker: &str| Placement::new(api::Rank(0), worker.parse().expect("a name"), 0);
         let status = JobStatus { gang: vec![place("w1"), place("w2")], ..JobStatus::default() };
         let found = |workers: &[WorkerView]| may_still_write(&job, &status, workers);
+
         let others = ["digits-2/g1/r0"];
         assert_eq!(found(&[worker("w1", true, &others), worker("w2", true, &[])]), None);
+
         // One worker is unknown to the leader, another one never had a rank of this job.
         assert_eq!(found(&[worker("w1", true, &[]), worker("w3", false, &[])]), None);
+
         let dying = found(&[worker("w1", true, &["digits/g1/r0"])]).expect("it runs");
         assert_eq!(dying, "its task digits/g1/r0 has not ended on worker `w1`");
+
         let away = found(&[worker("w2", false, &[])]).expect("it is out of sight");
         assert_eq!(away, "worker `w2`, which ran one of its ranks, is not connected");
     }

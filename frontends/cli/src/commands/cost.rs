@@ -7,12 +7,12 @@ use serde_json::json;
 
 use crate::output;
 
-/// Rank-milliseconds without progress.
+/// Returns the rank-milliseconds spent on recovery and on lost work.
 fn lost_ms(book: &Goodput) -> u64 {
     book.lost_ms + book.recovery_ms
 }
 
-/// The totals for --json, in rank-seconds and in the currency of the workers' prices.
+/// Returns the totals for --json, in rank-seconds and in the currency of the workers' prices.
 pub fn document(status: &JobStatus) -> serde_json::Value {
     let (cost, total) = (&status.cost, status.cost.total());
     let seconds = |milliseconds: u64| milliseconds as f64 / 1e3;
@@ -42,6 +42,7 @@ fn lines(cost: &Cost, book: &Goodput) -> Vec<String> {
     if total.rank_ms == 0 {
         return Vec::new();
     }
+
     let seconds = |milliseconds: u64| milliseconds as f64 / 1e3;
     let mut lines = vec![format!(
         "cost                 {:.1} rank-seconds: {:.1} on spot workers, {:.1} on on-demand ones; \
@@ -51,6 +52,7 @@ fn lines(cost: &Cost, book: &Goodput) -> Vec<String> {
         seconds(cost.on_demand.rank_ms),
         seconds(lost_ms(book)),
     )];
+
     if total.priced_ms > 0 {
         let saved = cost.saved_fraction().map_or_else(String::new, |part| {
             format!(": {} saved, {:.1} %", amount(total.on_demand - total.paid), part * 100.0)
@@ -79,6 +81,7 @@ mod tests {
     fn time_without_a_price_is_mentioned() {
         let mut cost = Cost::default();
         assert!(lines(&cost, &Goodput::default()).is_empty());
+
         cost.charge(&SlotRate::default(), 1_500);
         let book = Goodput { lost_ms: 200, recovery_ms: 300, ..Goodput::default() };
         assert_eq!(
@@ -86,6 +89,7 @@ mod tests {
             ["cost                 1.5 rank-seconds: 0.0 on spot workers, 1.5 on on-demand \
                  ones; 0.5 lost (recovery, lost work)"]
         );
+
         let prices = Some(Prices { paid: 3.0, on_demand: 12.0 });
         cost.charge(&SlotRate { market: Market::Spot, prices }, 3_600_000);
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Training data: `cluster data check`, `cluster data pack`, and the check of a job's channels by
-//! `submit`.
+//! Commands for training data: `cluster data check` and `cluster data pack`. `cluster submit` also
+//! uses this module to check a job's channels (its named inputs).
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,18 +20,20 @@ use crate::context::{Access, load_config};
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// Reads and checks the data of a job, as its ranks will do. Returns `None` if some data are not on
-/// this host, if they have more than `limit` bytes, or if a library reads them.
+/// Reads and checks a job's data as its ranks will. Returns `None` if any data is not on this host,
+/// exceeds `limit` bytes, or is read by a Python library.
 pub fn read(spec: &JobSpec, limit: Option<u64>) -> Result<Option<Vec<ChannelReport>>> {
-    // The files of a manifest can be anywhere.
+    // The files that a manifest lists can be anywhere.
     if library::of(spec).is_some() || !spec.selections().is_empty() {
         return Ok(None);
     }
+
     let mut local = LocalChannels::new();
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://") else { return Ok(None) };
         local.insert(name.clone(), path.into());
     }
+
     let mut left = limit.unwrap_or(u64::MAX);
     if limit.is_some() && !local.values().all(|path| fits(path, &mut left)) {
         return Ok(None);
@@ -39,15 +41,17 @@ pub fn read(spec: &JobSpec, limit: Option<u64>) -> Result<Option<Vec<ChannelRepo
     open(spec, &local).map(Some)
 }
 
-/// Subtracts the size of a file or folder from `left`. Returns false if it is larger than that.
+/// Subtracts the size of a file or folder from `remaining_bytes`. Returns `false` if it does not
+/// fit.
 fn fits(path: &Path, left: &mut u64) -> bool {
-    /// Smallest size that a file is counted as, because reading a small file takes time too.
+    /// Every file counts as at least this large, because reading a small file takes time too.
     const FILE_BYTES: u64 = 4 << 10;
-    // Does not follow links, because they may form a loop.
+    // Do not follow symlinks, because they may form a loop.
     let Ok(metadata) = std::fs::symlink_metadata(path) else { return true };
     if let (true, Ok(entries)) = (metadata.is_dir(), std::fs::read_dir(path)) {
         return entries.flatten().all(|entry| fits(&entry.path(), left));
     }
+
     let rest = left.checked_sub(metadata.len().max(FILE_BYTES));
     *left = rest.unwrap_or_default();
     rest.is_some()
@@ -60,7 +64,7 @@ fn open(spec: &JobSpec, local: &LocalChannels) -> Result<Vec<ChannelReport>> {
     Ok(problem?.reports())
 }
 
-/// Shows on a terminal that data are being read.
+/// Starts a "reading data" spinner on the terminal.
 fn reading() -> ProgressBar {
     let bar = ProgressBar::new_spinner().with_message("reading data");
     if let Ok(style) = ProgressStyle::with_template("  {spinner} {msg} ({elapsed})") {
@@ -70,14 +74,15 @@ fn reading() -> ProgressBar {
     bar
 }
 
-/// `cluster data check`.
+/// Runs `cluster data check`.
 pub async fn check(global: &Global, args: &Check) -> Result<()> {
-    // A cluster is not needed. If there is one, addresses mean what they mean to its jobs.
+    // No cluster is needed. If there is one, URIs are resolved as they are for its jobs.
     let configured = load_config(global)?.store;
     let store = Access::find(global).map_or(configured, |(_, store)| store);
     let localize = |spec: &JobSpec| {
         trainer::localize_selected(&spec.channel_uris(), &spec.selections(), &store)
     };
+
     let reports = match args.channels.as_slice() {
         [job] if job.ends_with(".toml") => {
             let file = JobFile { path: job.into(), overrides: Vec::new() };
@@ -107,6 +112,7 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
                 let spec = JobSpec::of_channel(name, uri)?;
                 found.extend(localize(&spec)?);
             }
+
             let channels: Vec<Channel<'_>> = found
                 .iter()
                 .map(|(name, path)| Channel {
@@ -114,19 +120,21 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
                     ..Channel::new(name, path)
                 })
                 .collect();
+
             let bar = reading();
             let reports = check_files(&channels, args.rows);
             bar.finish_and_clear();
             reports?
         }
     };
+
     for report in &reports {
         output::result(global, report, &report.to_string());
     }
     Ok(())
 }
 
-/// Reads the columns that a job of boosted trees uses.
+/// Reads the columns that a boosted-trees job uses.
 fn check_for_trees(spec: &JobSpec, local: &LocalChannels) -> Result<Vec<ChannelReport>> {
     let given = serde_json::json!(spec.hyperparameters);
     let text = |name: &str| given[name].as_str().unwrap_or_default().to_owned();
@@ -139,6 +147,7 @@ fn check_for_trees(spec: &JobSpec, local: &LocalChannels) -> Result<Vec<ChannelR
     let channels = ["train", "validation", "test"].into_iter().filter_map(|name| {
         Some(Channel { allow_skipped: spec.allow_skipped, ..Channel::new(name, local.get(name)?) })
     });
+
     eprintln!(
         "note: features are counted as for the built-in learners; `{}` checks the labels when it starts",
         spec.algorithm
@@ -152,6 +161,7 @@ fn check_files(channels: &[Channel<'_>], are_rows: bool) -> Result<Vec<ChannelRe
     if are_rows || channels.iter().all(tables::holds_records) {
         return as_rows();
     }
+
     let lacks_images = |(channel, report): (&Channel<'_>, &ChannelReport)| {
         channel.path.join(Gathered::FILE).is_file() && report.tokens.is_some()
     };
@@ -178,6 +188,7 @@ pub fn pack(global: &Global, args: &Pack) -> Result<()> {
     if inputs.is_empty() {
         return Err(CliError::usage("nothing to pack: give files, folders or --crates"));
     }
+
     let report = make_pack(PackOptions {
         inputs,
         output: args.output.clone(),
@@ -186,6 +197,7 @@ pub fn pack(global: &Global, args: &Pack) -> Result<()> {
         allow_skipped: args.allow_skipped,
         progress: &mut pack_progress(),
     })?;
+
     let text = format!(
         "{}\n{} of text, vocabulary of {} tokens, digest {}\nunigram entropy: {:.4} nats per token",
         report.found,

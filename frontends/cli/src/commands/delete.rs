@@ -1,4 +1,5 @@
-//! `cluster delete`: deletes records of any kind.
+//! `cluster delete` deletes records of any kind: jobs, commands, models, endpoints, images and so
+//! on.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::{output, waiting};
 
-/// How long to wait until the children of a record have stopped.
+/// How long to wait for a record's children to stop.
 const CHILDREN_WAIT: Duration = Duration::from_secs(60);
 
 /// Arguments of `cluster delete`.
@@ -29,17 +30,20 @@ pub struct Delete {
     /// NAME:TAG, NAME@DIGEST, or NAME for all of them.
     #[arg(required = true, value_name = "NAME")]
     pub(super) names: Vec<String>,
-    /// What to delete. Checkpoints, logs and everything that it has started are deleted with it, but models are kept
-    /// [default: the job with that name, or else the command, or else the endpoint].
+    /// The kind of record to delete. Its checkpoints, logs and everything that it started are
+    /// deleted too, but models are kept [default: the job with that name, or else the command, or
+    /// else the endpoint].
     #[arg(long, value_parser = named::kind_parser())]
     pub(super) kind: Option<String>,
 }
 
-/// Deletes all that can be deleted, and then returns the errors of the others.
+/// Deletes as many of the records as possible, and then reports the failures.
 pub async fn delete(global: &Global, args: &Delete) -> Result<()> {
     let client = connect(global).await?;
     let (mut errors, mut targets, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
-    // All are looked up first: after a deletion, a name can mean an older job or version.
+
+    // Resolve all names first, because after a deletion a name can refer to an older job or
+    // version.
     for name in &args.names {
         if args.kind.as_deref() == Some("image") {
             let deleted = super::images::delete(&client, name).await.map(|id| {
@@ -55,9 +59,11 @@ pub async fn delete(global: &Global, args: &Delete) -> Result<()> {
             Err(error) => errors.push(error),
         }
     }
+
     for (name, (kind, id)) in targets {
         errors.extend(delete_one(global, &client, name, &kind, &id).await.err());
     }
+
     if errors.len() < 2 {
         return errors.pop().map_or(Ok(()), Err);
     }
@@ -67,16 +73,19 @@ pub async fn delete(global: &Global, args: &Delete) -> Result<()> {
     Err(CliError::new(errors[0].class(), text))
 }
 
-/// The kind and the id of what a name means.
+/// Resolves `name` to a record's kind and id.
 async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<(String, String)> {
     if kind.map_or(name.contains(':') || name.find('@') > Some(0), |kind| kind == KIND_MODEL) {
         return Ok((KIND_MODEL.into(), models::version_to_delete(client, name).await?));
     }
+
     let default = BY_NAME.iter().filter(|(_, by_name)| *by_name == ByName::StopAndDelete);
     let mut default: Vec<&str> = default.map(|(kind, _)| *kind).collect();
-    // An endpoint has the name of its model, and so of the command that has trained it.
+    // Try endpoints last: an endpoint is named after its model, and thus after the command that
+    // trained it.
     default.sort_by_key(|kind| [KIND_ENDPOINT, KIND_REPLICAS].contains(kind));
     let kinds = named::selected(kind, &named::or_run(&default, name));
+
     // `cluster stop` returns before an endpoint has stopped.
     let is_stopping = |it: &Entry| {
         [KIND_ENDPOINT, KIND_REPLICAS].contains(&it.kind.as_str())
@@ -93,6 +102,7 @@ async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<
         }
     };
     let found = waiting::announce(&format!("`{name}` to be ready for deletion"), lookup).await;
+
     match found {
         Ok(Entry { kind, row, .. }) if kind == KIND_ENDPOINT && !row.phase.is_terminal() => {
             let text = format!("endpoint `{name}` is {}: {}", row.phase, row.phase.how_to_end());
@@ -126,14 +136,17 @@ async fn delete_one(
         KIND_RUN => (id, " with its metrics and artifacts"),
         _ => (id, ""),
     };
+
     let deleted = client.delete(kind, target).await?;
     let id = if deleted.is_empty() { id } else { &deleted };
+
     let mut is_gone = true;
     if owned.is_empty() && kind != KIND_MODEL {
         let gone = client.wait_until(kind, id, |_: &IgnoredAny| false);
         let gone = waiting::announce("the deletion of the records that it owns", gone);
         is_gone = tokio::time::timeout(CHILDREN_WAIT, gone).await.ok().transpose()?.is_some();
     }
+
     let kind = noun(kind);
     let text = match is_gone {
         true => format!("deleted {kind} `{id}`{owned}"),

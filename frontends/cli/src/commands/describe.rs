@@ -1,4 +1,5 @@
-//! Shows a record of any kind for people: what all records have, and then its settings and its status, field by field.
+//! Prints a record of any kind as text: first the fields that all records share, then its settings
+//! and its status.
 
 use coordinator_core::kinds;
 use serde_json::Value;
@@ -8,19 +9,20 @@ use crate::output;
 
 /// Longer values, such as scripts, are cut off.
 const VALUE_CHARS_MAX: usize = 160;
-/// Most items of a list of objects.
+/// The maximum number of items to show from a list of objects.
 const ITEMS_MAX: usize = 10;
-/// A larger number of milliseconds is a time after the year 2001, and no duration.
+/// Millisecond values from here on are timestamps (after 2001) rather than durations.
 const TIME_MS_MIN: u64 = 1_000_000_000_000;
 
-/// `record`: the whole record of the entry.
+/// Prints `entry`, whose complete JSON is `record`.
 pub(super) fn print(entry: &Entry, record: &Value) {
     let Entry { kind, envelope, row, .. } = entry;
-    // A record that only describes something, such as a user, has always succeeded.
+    // A passive record, such as a user, always has the phase `Succeeded`, so omit its phase.
     let state = match kinds::named(kind).is_none_or(|kind| kind.is_active()) {
         true => Some(crate::follow::sentence(row.phase, &row.reason)),
         false => Some(row.reason.clone()).filter(|reason| reason != "created"),
     };
+
     let facts = [
         (kind.as_str(), Some(envelope.name.to_string())),
         ("id", (envelope.id != envelope.name.as_str()).then(|| envelope.id.clone())),
@@ -33,20 +35,22 @@ pub(super) fn print(entry: &Entry, record: &Value) {
     ];
     let known = facts.into_iter().filter_map(|(name, text)| Some((name, text?)));
     super::runs::print_pairs(known.filter(|(_, text)| !text.is_empty()));
+
     for (title, part) in [("Settings:", "spec"), ("Status:", "status")] {
         let mut rows = Vec::new();
         flatten("", &record[part], &mut rows);
-        // The line with the state has these.
+        // The `state` line already shows these two fields.
         rows.retain(|row| part == "spec" || !["phase", "reason"].contains(&row[0].as_str()));
         if !rows.is_empty() {
             output::line(&format!("\n{title}"));
             output::rows(rows);
         }
     }
+
     output::line("\n--json prints the whole record");
 }
 
-/// Adds a row with the path and the text of each value that is not empty.
+/// Adds a `[path, text]` row for each non-empty leaf of `value`.
 fn flatten(path: &str, value: &Value, rows: &mut Vec<Vec<String>>) {
     let is_nested = |it: &Value| it.is_object() || it.is_array();
     let (path, text) = match value {
@@ -69,6 +73,7 @@ fn flatten(path: &str, value: &Value, rows: &mut Vec<Vec<String>>) {
             None => (path, plain(value)),
         },
     };
+
     if !text.is_empty() {
         rows.push(vec![path.to_owned(), output::clip(&text, VALUE_CHARS_MAX)]);
     }
@@ -81,11 +86,12 @@ fn plain(value: &Value) -> String {
         Value::Bool(is_so) => return if *is_so { "yes" } else { "no" }.to_owned(),
         other => other.to_string(),
     };
+
     let rounded = value.as_f64().filter(|_| value.is_f64()).map(output::metric);
     rounded.filter(|rounded| rounded.len() < text.len()).unwrap_or(text)
 }
 
-/// "3 s ago" or "in 2 h 10 min".
+/// Formats a time such as "3 s ago" or "in 2 h 10 min".
 fn when(time_ms: u64) -> String {
     match time_ms.checked_sub(output::now_ms()) {
         Some(left) => format!("in {}", output::span(std::time::Duration::from_millis(left))),

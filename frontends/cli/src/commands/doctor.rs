@@ -1,4 +1,5 @@
-//! `cluster doctor`: gathers facts about this host and the cluster, judges them, and prints the findings.
+//! `cluster doctor` gathers facts about this host and the cluster, checks them for problems, and
+//! prints the findings.
 
 mod bundle;
 mod facts;
@@ -16,7 +17,7 @@ use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// `cluster doctor`.
+/// Arguments of `cluster doctor`.
 #[derive(Debug, Args)]
 pub struct Doctor {
     /// Check only this host and its store, and contact no coordinator.
@@ -27,7 +28,7 @@ pub struct Doctor {
     bundle: Option<PathBuf>,
 }
 
-/// Fails if a check does. Warnings do not count.
+/// Runs all checks, and fails if any of them fails. Warnings do not cause a failure.
 pub async fn doctor(global: &Global, args: &Doctor) -> Result<()> {
     let (facts, config) = gather::gather(global, args.host_only).await?;
     let secrets = Secrets::of(&config)?;
@@ -35,9 +36,11 @@ pub async fn doctor(global: &Global, args: &Doctor) -> Result<()> {
     for one in &mut all {
         (one.detail, one.advice) = (secrets.hide(&one.detail), secrets.hide(&one.advice));
     }
-    // The findings matter more than a file that cannot be written.
+
+    // Report a failure to write the bundle only after the findings have been printed.
     let written = args.bundle.as_deref().map(|path| bundle::write(path, facts, &secrets));
     let bundle = args.bundle.as_deref().filter(|_| matches!(written, Some(Ok(()))));
+
     let failed = Vec::from_iter(all.iter().filter(|one| one.state == State::Failed));
     if global.json {
         let bundle = bundle.map(|path| path.to_string_lossy());
@@ -48,6 +51,7 @@ pub async fn doctor(global: &Global, args: &Doctor) -> Result<()> {
             output::line(&format!("wrote `{}`; it names your hosts and buckets", path.display()));
         }
     }
+
     written.transpose().map_err(CliError::told_by_result)?;
     match failed.first() {
         Some(first) => {
@@ -64,6 +68,7 @@ fn print(Finding { check, state, hosts, detail, advice }: &Finding) {
         1..=4 => format!("{}: ", hosts.join(", ")),
         count => format!("{} and {} more: ", hosts[..3].join(", "), count - 3),
     };
+
     let (state, check) = (state.to_string(), check.to_string());
     output::line(&output::cell(&format!("{state:<8} {check:<13} {hosts}{detail}")));
     if !advice.is_empty() {

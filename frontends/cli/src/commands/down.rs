@@ -15,15 +15,16 @@ use crate::error::{CliError, Context, Result};
 use crate::{output, waiting};
 
 const INTERVAL: Duration = Duration::from_millis(50);
-/// A cluster that starts writes its process id within so many intervals.
+/// A starting cluster writes its process id within this many polls.
 const ATTEMPTS: u32 = 200;
 
-/// Asks the cluster to stop as after Ctrl-C, and waits until its process has ended.
+/// Stops the cluster as Ctrl-C would, and waits until its process has exited.
 pub async fn down(global: &Global) -> Result<()> {
     let dir = cluster_dir(global);
     let pid = process(global, &dir).await?;
     if let Some(pid) = pid {
-        // A second signal would end it before the jobs have saved.
+        // Signal only once, because a second signal would end the cluster before the jobs have
+        // saved.
         let stopping = dir.join(STOPPING_FILE);
         let is_asked = fs::File::create_new(&stopping)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::AlreadyExists);
@@ -31,7 +32,8 @@ pub async fn down(global: &Global) -> Result<()> {
             let sent = kill(pid, Signal::SIGTERM).inspect_err(|_| drop(fs::remove_file(&stopping)));
             sent.or_usage(format!("cannot stop process {pid}"))?;
         }
-        // It may be suspended by Ctrl-Z.
+
+        // Resume the process, in case Ctrl-Z has suspended it.
         let _ = kill(pid, Signal::SIGCONT);
         let exit = async {
             while !has_ended(pid) {
@@ -40,6 +42,7 @@ pub async fn down(global: &Global) -> Result<()> {
         };
         waiting::announce("the jobs to save their state, and the cluster to stop", exit).await;
     }
+
     let text = match pid {
         Some(_) => format!("the cluster in `{}` has stopped", dir.display()),
         None => format!("nothing to stop: the cluster in `{}` is not running", dir.display()),
@@ -48,7 +51,7 @@ pub async fn down(global: &Global) -> Result<()> {
     Ok(())
 }
 
-/// The process that runs the cluster, if one does.
+/// Returns the id of the cluster's process, or `None` if the cluster is not running.
 async fn process(global: &Global, dir: &Path) -> Result<Option<Pid>> {
     for _ in 0..ATTEMPTS {
         let access = Access::read(dir);
@@ -61,19 +64,21 @@ async fn process(global: &Global, dir: &Path) -> Result<Option<Pid>> {
             }
             return access.map(|_| None);
         }
-        // The file may be that of an earlier run, whose id now belongs to another process.
+
+        // The recorded process id may be from an earlier run, and now belong to another process.
         let pid = access.ok().and_then(|access| i32::try_from(access.pid).ok()).map(Pid::from_raw);
         if let Some(pid) = pid.filter(|pid| holds_lock(dir, *pid)) {
             return Ok(Some(pid));
         }
         tokio::time::sleep(INTERVAL).await;
     }
+
     let text = format!("cannot find the process that runs the cluster in `{}`", dir.display());
     Err(CliError::new(ExitClass::Conflict, text)
         .with_hint("run `cluster down` on the host and as the user that ran `cluster up`"))
 }
 
-/// A process frees its ports only when its last thread has ended.
+/// Returns whether the process's last thread has exited. Only then are its ports free.
 fn has_ended(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);

@@ -1,4 +1,7 @@
 //! `cluster deploy`, `cluster rollback` and `cluster endpoints`.
+//!
+//! An endpoint serves one or more *variants*. Each variant is a model, whose replicas run as one
+//! *workload*. A *shadow* variant only receives copies of requests.
 
 mod asynchronous;
 mod caution;
@@ -38,7 +41,7 @@ use crate::{http, hub, output, waiting};
 
 /// How long `cluster deploy` waits.
 const WAIT: Duration = Duration::from_secs(120);
-/// How often it looks whether the replicas wait for room.
+/// How often to check whether the replicas are waiting for capacity.
 const REASON_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Arguments of `cluster deploy`, and the keys of `[deploy]`.
@@ -49,16 +52,16 @@ pub struct Deploy {
     /// Name of the endpoint [default: the model's].
     #[arg(long)]
     pub name: Option<String>,
-    /// Number of processes that serve the model, or MIN..MAX to follow the load, such as 0..4 [default: 1 for a new
-    /// endpoint, else unchanged].
+    /// Number of processes that serve the model, or MIN..MAX to autoscale, such as 0..4 [default: 1
+    /// for a new endpoint, else unchanged].
     #[arg(long)]
     pub replicas: Option<Count>,
     /// With MIN..MAX: the requests per minute that each replica should get [default: 120 at first, else
     /// unchanged].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     pub target_requests: Option<u32>,
-    /// GPUs of each replica. A built-in model computes on one [default: unchanged; for a new endpoint none, or as
-    /// many as the program of the model had].
+    /// GPUs per replica. A built-in model uses one [default: unchanged; for a new endpoint none, or
+    /// as many as the model's program had].
     #[arg(long)]
     pub gpus: Option<u32>,
     /// Address on which each replica listens. 0.0.0.0 means worker.data_address of its host, and
@@ -78,16 +81,16 @@ pub struct Deploy {
 /// Arguments of `cluster rollback`.
 #[derive(Debug, Args)]
 pub struct Rollback {
-    /// The endpoint. Models that were rejected or deleted meanwhile are skipped.
+    /// The endpoint. Models that have since been rejected or deleted are skipped.
     pub endpoint: Name,
 }
 
-/// The options in a table `[deploy]`. `origin`: where it is, for messages.
+/// Parses a `[deploy]` table. `origin` names its location in error messages.
 pub fn of_table(origin: &str, table: &toml::Table) -> Result<Deploy> {
     table::with_model(origin, "deploy", table)
 }
 
-/// What `cluster deploy` asks for. The leader looks for the model.
+/// Converts the options into a child record for the leader to apply. The leader resolves the model.
 #[allow(clippy::unused_async, reason = "all tables have this signature")]
 pub async fn child(global: &Global, args: &Deploy) -> Result<Child> {
     if args.many.many {
@@ -95,6 +98,7 @@ pub async fn child(global: &Global, args: &Deploy) -> Result<Child> {
         return Err(CliError::usage(text)
             .with_hint("`cluster deploy FOLDER --many` makes a model, which can be named here"));
     }
+
     let files = crate::context::files(global).await;
     Ok(Child::Record(edit(args, args.model.clone(), &files).of(name(args)?)))
 }
@@ -135,26 +139,29 @@ fn edit(args: &Deploy, model: String, files: &str) -> Edit {
     }
 }
 
-/// `cluster deploy MODEL`.
+/// Runs `cluster deploy MODEL`.
 pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     let name = match name(args) {
-        // A path or an address has none.
+        // No name can be derived from a path or URI. The registered model's name is used instead.
         Err(_) if args.name.is_none() && !args.many.many => None,
         name => Some(name?),
     };
+
     let (access, store, client) = Access::connected(global).await?;
     args.settings.check(&client).await?;
     let model = if let Some(name) = name.as_ref().filter(|_| args.many.many) {
-        args.many.register((&access, &store), &client, (name, &args.model)).await?
+        args.many.register(&access, &store, &client, name, &args.model).await?
     } else {
         let model = models::ready(global, &client, &args.model, true).await?;
         args.many.check(&model.id(), &model.fact)?;
         model.id()
     };
     let name = name.unwrap_or_else(|| model.name.clone());
-    // One that is stopping still has the name.
+
+    // An endpoint that is stopping still holds its name.
     let name_is_free = wait(&client, &name, |endpoint| endpoint.desired == Desired::Running);
     waiting::announce(&format!("the endpoint name `{name}` to be available"), name_is_free).await?;
+
     let files = crate::context::files(global).await;
     let begun =
         client.applied::<Endpoint>(edit(args, model.to_string(), &files).of(name.clone())).await?;
@@ -165,14 +172,15 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     conclude(global, &access, &client, &name, args.caution.is_shadow()).await
 }
 
-/// `cluster rollback ENDPOINT`.
+/// Runs `cluster rollback ENDPOINT`.
 pub async fn rollback(global: &Global, args: &Rollback) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
     client.applied::<Endpoint>(Edit::Rollback.of(args.endpoint.clone())).await?;
     conclude(global, &access, &client, &args.endpoint, false).await
 }
 
-/// Waits until a change is complete. Returns an error if it fails. `is_shadow`: it is about the shadow.
+/// Waits until a change to the endpoint is complete and prints the result, or fails if the change
+/// does. `is_shadow` is true if the change deploys a shadow variant.
 async fn conclude(
     global: &Global,
     access: &Access,
@@ -182,6 +190,7 @@ async fn conclude(
 ) -> Result<()> {
     let failed =
         |text: String| CliError::new(ExitClass::JobFailed, format!("endpoint `{name}` {text}"));
+
     let awaited = format!("the replicas of `{name}` to start and load the model");
     let changed = wait(client, name, |endpoint| endpoint.status.change.is_none());
     let no_bar = indicatif::ProgressBar::hidden();
@@ -190,12 +199,14 @@ async fn conclude(
         never = waiting::print_setup_steps(client, &no_bar, KIND_ENDPOINT, name.as_str()) => match never {},
         never = tell_waits(client, name) => match never {},
     };
+
     let endpoint = endpoint.filter(|endpoint| endpoint.desired == Desired::Running);
     let endpoint = endpoint.ok_or_else(|| failed("was stopped".into()))?;
     let status = &endpoint.status;
     let Some(first) = status.newest_variants().first() else {
         return Err(failed(sentence(status.phase, &status.reason)));
     };
+
     let waits = |text: String| {
         Err(CliError::new(ExitClass::Unavailable, format!("endpoint `{name}` {text}")))
     };
@@ -206,6 +217,7 @@ async fn conclude(
             first.spec.model
         ));
     }
+
     let shadow = status.change.as_ref().map_or(&status.shadow, |change| &change.shadow);
     if is_shadow && shadow.is_none() {
         return waits("has no shadow: another command has ended it".into());
@@ -215,6 +227,7 @@ async fn conclude(
     let Some(replicas) = client.replicas(&first.workload).await.optional()? else {
         return waits(status.reason.clone());
     };
+
     // Even without a change, the replicas may have died, or be unknown to a new leader.
     let replicas = if status.change.is_none() {
         wait_until_serving(client, replicas).await?
@@ -224,7 +237,8 @@ async fn conclude(
     if replicas.status.phase.is_terminal() {
         return Err(failed(sentence(replicas.status.phase, &replicas.status.reason)));
     }
-    // The others may still be starting, one after another.
+
+    // One ready replica is enough. The others may still be starting, one after another.
     let mut ready = replicas
         .status
         .gang
@@ -240,6 +254,7 @@ async fn conclude(
             replicas.status.reason
         ));
     }
+
     let url = http::invocations(access, client, &endpoint.id).await?;
     let at =
         url.as_ref().map_or_else(|| format!("but {}", http::NO_HTTP), |url| format!("at {url}"));
@@ -254,13 +269,15 @@ async fn conclude(
         );
     }
     output::result(global, &document, &text);
+
     if let Some(base_url) = base_url.filter(|_| !global.json)
         && let Ok(version) = client.record::<Model>(&served.to_string()).await
         && model::flat(&version).algorithm == "transformer"
     {
         eprintln!("note: OpenAI's clients take the base URL {base_url}");
     }
-    // The endpoint serves, also if the queue cannot be read.
+
+    // Ignore errors here: the endpoint is serving even if the queue cannot be read.
     let waiting = client.queue().await.unwrap_or_default().waiting;
     if let Some(it) = waiting.iter().find(|it| it.id == replicas.id && it.cause == Cause::Quota) {
         eprintln!("warning: `{name}` cannot have all its replicas, and {}", it.reason);
@@ -268,12 +285,13 @@ async fn conclude(
     Ok(())
 }
 
-/// Whether a replica is ready, or none is needed until a request comes.
+/// Returns whether a replica is ready, or the endpoint is scaled to zero until the next request.
 fn is_serving(replicas: &ReplicasRecord) -> bool {
     replicas.spec.replicas() == 0 || replicas.status.ready_replicas().next().is_some()
 }
 
-/// Returns the replicas' record as soon as they serve or have ended, or else after [`WAIT`].
+/// Returns the replicas' record as soon as they serve or have ended, or else after
+/// [`DEPLOY_TIMEOUT`].
 async fn wait_until_serving(
     client: &ClusterClient,
     replicas: ReplicasRecord,
@@ -282,6 +300,7 @@ async fn wait_until_serving(
     if is_settled(&replicas) {
         return Ok(replicas);
     }
+
     eprintln!(
         "no replica of `{}` is ready: {}",
         replicas.name,
@@ -293,7 +312,7 @@ async fn wait_until_serving(
     }
 }
 
-/// Prints why new replicas find no room, whenever that changes.
+/// Prints why new replicas are waiting for capacity, whenever the reason changes.
 async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
     let reason = async || {
         let endpoint = client.record::<Endpoint>(name.as_str()).await.ok()?;
@@ -303,13 +322,14 @@ async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
         let replicas = client.replicas(workload).await.ok()?;
         let JobStatus { phase, mut reason, wait, .. } = replicas.status;
         if phase == Phase::Queued {
-            // Only the first ones in the queue have their reasons in their records.
+            // Only workloads near the head of the queue have their wait reason in their record.
             let waiting = client.queue().await.ok()?.waiting;
             reason =
                 waiting.into_iter().find(|it| it.id == replicas.id).map_or(reason, |it| it.reason);
         }
         (phase == Phase::Queued || wait.is_some()).then(|| sentence(phase, &reason))
     };
+
     let mut said = None;
     loop {
         tokio::time::sleep(REASON_INTERVAL).await;
@@ -319,7 +339,8 @@ async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
     }
 }
 
-/// An endpoint as soon as it is in a state, or else after [`WAIT`]. `None`: there is none.
+/// Returns the endpoint once `is_done` holds, or else after [`DEPLOY_TIMEOUT`]. Returns `None` if
+/// it does not exist.
 async fn wait(
     client: &ClusterClient,
     name: &Name,
@@ -337,14 +358,16 @@ async fn all<T: DeserializeOwned>(client: &ClusterClient, kind: &str) -> Result<
     Ok(client.query_all(query).await?.into_iter().map(|found| found.record).collect())
 }
 
-/// `cluster endpoints`: a line for each variant. Those that were replaced are only in the JSON.
+/// Runs `cluster endpoints`, which prints a row for each variant. Replaced variants appear only in
+/// the JSON output.
 pub async fn list(global: &Global) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
     let endpoints: Vec<EndpointRecord> = all(&client, KIND_ENDPOINT).await?;
     let mut workloads: Vec<ReplicasRecord> = all(&client, KIND_REPLICAS).await?;
     workloads.retain(|one| one.parent.as_ref().is_none_or(|it| it.kind != "recommendation"));
+
     for endpoint in &endpoints {
-        // It has no workload while its model is imported, or if that has failed.
+        // An endpoint has no workload while its model is being imported, or if the import failed.
         let is_shown = |one: &ReplicasRecord| {
             one.name.as_str() == endpoint.id && one.status.submitted_ms >= endpoint.created_ms
         };
@@ -352,18 +375,21 @@ pub async fn list(global: &Global) -> Result<()> {
             workloads.extend(unstarted(endpoint));
         }
     }
+
     let endpoint_of = |one: &ReplicasRecord| {
         let parent = one.parent.as_ref().filter(|_| !one.status.phase.is_terminal())?;
         let endpoint = endpoints.iter().find(|endpoint| endpoint.id == parent.id)?;
         Some((endpoint, endpoint.status.all_variants().find(|it| it.workload == one.name)?))
     };
-    // Also why an endpoint that runs lacks some of its replicas.
+
+    // The queue also explains why a running endpoint lacks some of its replicas.
     let waiting = client.queue().await.unwrap_or_default().waiting;
     let why = |one: &ReplicasRecord| {
         let own = waiting.iter().find(|it| it.kind == KIND_REPLICAS && it.id == one.id);
         own.filter(|it| it.cause != Cause::Soon && !one.status.phase.is_terminal())
             .map(|it| it.reason.clone())
     };
+
     if global.json {
         for one in &workloads {
             let mut document = document(&client, one, endpoint_of(one)).await;
@@ -374,6 +400,7 @@ pub async fn list(global: &Global) -> Result<()> {
         }
         return Ok(());
     }
+
     let owner = |one: &ReplicasRecord| {
         let parent = one.parent.as_ref()?;
         endpoints.iter().find(|endpoint| endpoint.id == parent.id)
@@ -392,6 +419,7 @@ pub async fn list(global: &Global) -> Result<()> {
     };
     let shown: Vec<ReplicasRecord> =
         workloads.iter().filter(|one| !is_replaced(one)).cloned().collect();
+
     let row = |one: &ReplicasRecord| {
         let mut replicas =
             format!("{} of {}", one.status.ready_replicas().count(), one.spec.replicas());
@@ -401,6 +429,7 @@ pub async fn list(global: &Global) -> Result<()> {
             Some(why) if !reason.contains(&why) => reason = format!("{reason}; {why}"),
             _ => {}
         }
+
         if let Some((endpoint, variant)) = endpoint_of(one) {
             if let Some(range) = variant.range(&endpoint.spec) {
                 replicas = format!("{replicas} ({range})");
@@ -408,12 +437,17 @@ pub async fn list(global: &Global) -> Result<()> {
             if variant.spec.serving.serverless.is_some() {
                 reason = format!("{reason}; {}", Usage::of(&one.status));
             }
-            let (status, is_own) =
-                (&endpoint.status, |it: &(&Variant, f64)| it.0.workload == one.name);
-            share = match status.mirrored().filter(is_own) {
+
+            let status = &endpoint.status;
+            let is_this_variant = |(candidate, _): &(&Variant, f64)| candidate.workload == one.name;
+            share = match status.mirrored().filter(is_this_variant) {
                 Some((_, copied)) => format!("copies of {}", percent(copied)),
-                None => percent(status.shares().into_iter().find(is_own).map_or(0.0, |it| it.1)),
+                None => {
+                    let routed = status.shares().into_iter().find(is_this_variant);
+                    percent(routed.map_or(0.0, |(_, fraction)| fraction))
+                }
             };
+
             if status.rollout().is_some() && status.newest_variants().contains(variant) {
                 reason = format!("{}; {reason}", status.reason);
             }
@@ -424,6 +458,7 @@ pub async fn list(global: &Global) -> Result<()> {
                 reason = format!("{reason}; the last failure: {failure}");
             }
         }
+
         let (variant, model) = (one.spec.variant.as_deref().unwrap_or("-"), &one.spec.model);
         let state = one.status.phase.to_string();
         vec![
@@ -437,6 +472,7 @@ pub async fn list(global: &Global) -> Result<()> {
             reason,
         ]
     };
+
     let header =
         ["name", "model", "state", "ready replicas", "variant", "workload", "requests", "reason"];
     let projects = shown.iter().map(|it| it.project());
@@ -447,13 +483,14 @@ pub async fn list(global: &Global) -> Result<()> {
     for host in hosts {
         output::line(&format!("endpoint `{}`: {}", host.id, host.status.reason));
     }
+
     if let Some(url) = http::invocations(&access, &client, "NAME").await? {
         output::line(&format!("send requests to {url}"));
     }
     Ok(())
 }
 
-/// Stands for the workload that an endpoint does not have.
+/// Returns a placeholder workload, so that an endpoint without one can be listed.
 fn unstarted(endpoint: &EndpointRecord) -> Option<ReplicasRecord> {
     let (name, first) = (&endpoint.name, endpoint.spec.deployment.variants.first()?);
     let status = JobStatus {
@@ -469,7 +506,7 @@ fn unstarted(endpoint: &EndpointRecord) -> Option<ReplicasRecord> {
     Some(Record::of(name.clone(), name.clone(), first.workload(name), status))
 }
 
-/// The workload of a variant, with what its endpoint says about it.
+/// Returns a variant's workload as JSON, together with the relevant fields of its endpoint.
 async fn document(
     client: &ClusterClient,
     replicas: &ReplicasRecord,
@@ -477,13 +514,14 @@ async fn document(
 ) -> Value {
     let mut document = api::retired::workload(replicas);
     if let Some((endpoint, variant)) = endpoint {
-        // The model to which it returns if the change fails.
+        // Add the model that the endpoint rolls back to if the change fails.
         let mut present = endpoint.status.variants.iter().filter(|it| it.workload == replicas.name);
         if let Some(former) = present.find(|it| it.spec.model != replicas.spec.model)
             && let Ok(found) = client.record::<Model>(&former.spec.model.to_string()).await
         {
             document["status"]["former"] = json!([found.id, model::flat(&found).fact]);
         }
+
         document["endpoint"] = json!({
             "name": endpoint.name,
             "is_changing": endpoint.status.is_changing(),

@@ -1,4 +1,4 @@
-//! `cluster env`: the variables with which the clients of AWS and MLflow find the cluster.
+//! `cluster env` prints the environment variables that point AWS and MLflow clients at the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ const SYSTEM_BUNDLES: [&str; 3] = [
     "/etc/ssl/ca-bundle.pem",
 ];
 
-/// `cluster env`: prints variables for a shell.
+/// Writes the SageMaker SDK's support files, and prints `export` lines for a shell.
 pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let (access, mut store) = Access::find(global)?;
     let (client, credential) = (access.connect().await?, access.credential()?);
@@ -33,6 +33,7 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
     })?;
     output::keep_private();
+
     let mut project = project_name(&access.project).to_owned();
     if credential.is_some() {
         if args.user.is_some() {
@@ -47,43 +48,49 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
             "COHORT_KEY=$(cluster key create --user NAME) cluster env, or first `cluster login`";
         return Err(CliError::new(ExitClass::Denied, text).with_hint(hint));
     }
+
     let user = args.user.clone().or_else(|| std::env::var("USER").ok());
     let user = user.as_deref().unwrap_or("user");
+
     let dir = cluster_dir(global);
     let mut settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     make_private_folder(&settings)?;
-    // Two shells can work in two projects.
+    // Each project has its own folder, so that two shells can work in different projects.
     if project != DEFAULT_PROJECT {
         settings.push(format!("project-{project}"));
         make_private_folder(&settings)?;
     }
     let settings = settings.join("sagemaker.yaml");
+
     let identity = Identity { user: user.to_owned(), task: None, worker: String::new() };
     let mut for_mlflow = identity.variables(&access.token()?, &url).to_vec();
     if let Some(credential) = &credential {
         for_mlflow.retain(|(name, _)| *name != Identity::TOKEN_VARIABLE);
         for_mlflow.push((Identity::TOKEN_VARIABLE, credential.text().reveal().to_owned()));
     }
+
     let former = |name| std::env::var(name).unwrap_or_default();
     if !["", url.as_str()].contains(&former(Identity::URI_VARIABLE).as_str())
         && !former(Identity::TOKEN_VARIABLE).starts_with(Identity::PREFIX)
         && Credential::parse(&former(Identity::TOKEN_VARIABLE)).is_none()
     {
-        // Without the address, which can contain a password.
+        // Do not print the old URI, which can contain a password.
         eprintln!(
             "warning: this replaces your MLFLOW_TRACKING_URI, so MLflow logs to the cluster; to keep your server, set \
              it again, and set or unset MLFLOW_TRACKING_TOKEN"
         );
     }
+
     let mut variables = match &credential {
         Some(credential) => variables_of(credential, &url),
         None => variables(&store, &access.token()?, user, &url),
     };
-    // It would send the key to the server of the store.
+    // Override the user's S3 endpoint, or clients would send the cluster's key to that server.
     let is_direct = credential.is_none() && sagemaker::is_direct(&store);
     if !is_direct && !former(S3_VARIABLE).is_empty() {
         variables.push((S3_VARIABLE, url.clone()));
     }
+
     if url.starts_with("https:") {
         http::check(&access, &url).await?;
         let bundle = settings.with_file_name("ca-bundle.pem");
@@ -92,11 +99,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         for_mlflow.push(("MLFLOW_TRACKING_SERVER_CERT_PATH", bundle.clone()));
         variables.push(("AWS_CA_BUNDLE", bundle));
     }
-    // In S3, the SDK's default bucket `cohort` may be a stranger's.
+
+    // On real S3, the SDK's default bucket `cohort` may belong to someone else.
     let names_place = credential.is_some() || (store.uri.starts_with("s3://") && !is_direct);
     let files = names_place.then(|| default_uri(&store.uri, &place(&project, "")));
     write_private(&settings, sdk_settings(files.as_deref()).as_bytes())?;
-    // Python loads a file of this name at its start.
+
+    // Python imports `sitecustomize.py` at startup.
     let python = settings.with_file_name("python");
     make_private_folder(&python)?;
     write_private(&python.join("sitecustomize.py"), python::script("sdk.py").as_bytes())?;
@@ -105,7 +114,9 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let paths = former.filter(|path| *path != python && !path.as_os_str().is_empty());
     let paths = std::env::join_paths([&*python].into_iter().chain(paths));
     let paths = paths.or_usage("PYTHONPATH")?;
-    // Notebooks replace the user's file with their own. The SDK also reads the administrator's.
+
+    // Notebooks replace the SDK's user config with their own, so also set the admin config if there
+    // is none.
     let has_admin_file = match std::env::var_os(SDK_ADMIN_VARIABLE) {
         Some(file) => !Path::new(&file).ends_with("sagemaker.yaml"),
         None => Path::new(SDK_ADMIN_FILE).exists(),
@@ -117,7 +128,9 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),
         ("PYTHONPATH", paths.to_string_lossy().into_owned()),
     ]);
-    // A folder that an earlier release has written lacks the catalogue. The user's own stays.
+
+    // Stop using a JumpStart folder from an earlier release, which lacks the catalogue. Keep a
+    // folder that the user chose.
     let folder = std::env::var(jumpstart::FOLDER_VARIABLES[0]).unwrap_or_default();
     let is_ours =
         !folder.is_empty() && Path::new(&folder).with_file_name("sagemaker.yaml").exists();
@@ -125,11 +138,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, String::new())));
         variables.push((jumpstart::BUCKET_VARIABLE.0, jumpstart::BUCKET_VARIABLE.1.into()));
     }
+
     if args.docker {
         let bin = settings.with_file_name("bin");
         variables.extend(super::build::docker::install(global, &access, &bin)?);
     }
     variables.extend(for_mlflow);
+
     if global.json {
         output::json(&variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>());
         return Ok(());
@@ -145,7 +160,8 @@ fn export(variables: Vec<(&str, String)>) -> Result<()> {
     Ok(())
 }
 
-/// The cluster's certificate authority, and those that clients trust so far: they need these for S3.
+/// Returns a PEM bundle with the cluster's certificate authority and the authorities that clients
+/// already trust, which they still need for S3.
 fn authorities(ca: &Path) -> Result<String> {
     let own = std::fs::read_to_string(ca).or_usage(format!("cannot read `{}`", ca.display()))?;
     let given = std::env::var_os("AWS_CA_BUNDLE").map(PathBuf::from);

@@ -1,7 +1,7 @@
-//! `cluster example`: writes an example that runs without a checkout.
+//! `cluster example` writes out an embedded example, so that it can run without a Git checkout.
 //!
-//! The files are those of the repository's `examples/`. `frontends/cli/examples` is a link to them, because
-//! `cargo package` takes only what is inside of the crate.
+//! The files come from the repository's `examples/`. `frontends/cli/examples` is a symlink to that
+//! folder, because `cargo package` includes only files inside the crate.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -19,10 +19,10 @@ use crate::output;
 struct Example {
     name: &'static str,
     description: &'static str,
-    /// Paths in the written folder, with their contents.
+    /// The relative path and content of each file.
     #[serde(skip)]
     files: &'static [(&'static str, &'static [u8])],
-    /// The commands that run it from its folder.
+    /// The commands that run the example from its folder.
     #[serde(skip)]
     next: &'static [&'static str],
 }
@@ -37,7 +37,8 @@ macro_rules! files {
     };
 }
 
-/// The example of a built-in algorithm whose job has its name, and whose data `fetch.py` gets.
+/// Defines the example for a built-in algorithm. Its job is named after the algorithm, and
+/// `fetch.py` downloads its data.
 macro_rules! algorithm {
     ($name:literal, $data:literal, $sample:literal, $description:literal) => {
         Example {
@@ -176,6 +177,7 @@ pub fn example(global: &Global, args: &args::Example) -> Result<()> {
         output::list(global, EXAMPLES, &["name", "description"], row, "");
         return Ok(());
     };
+
     let example = EXAMPLES.iter().find(|example| example.name == name).ok_or_else(|| {
         let names: Vec<_> = EXAMPLES.iter().map(|example| example.name).collect();
         CliError::usage(format!("unknown example `{name}`; expected one of {}", names.join(", ")))
@@ -196,7 +198,7 @@ pub fn example(global: &Global, args: &args::Example) -> Result<()> {
     Ok(())
 }
 
-/// Writes nothing if one of the files exists.
+/// Writes the example's files, or nothing if any of them already exists.
 fn write(example: &Example, folder: &Path) -> Result<()> {
     let files = || example.files.iter().map(|(path, bytes)| (folder.join(path), bytes));
     if let Some((path, _)) = files().find(|(path, _)| path.symlink_metadata().is_ok()) {
@@ -208,6 +210,7 @@ fn write(example: &Example, folder: &Path) -> Result<()> {
         return Err(CliError::usage(format!("`{}` is a file, not a folder", folder.display()))
             .with_hint("choose another folder with --output"));
     }
+
     for (path, bytes) in files() {
         fs::create_dir_all(path.parent().unwrap_or(folder))
             .and_then(|()| File::create_new(&path)?.write_all(bytes))

@@ -1,4 +1,5 @@
-//! `cluster export`: converts a trained model for other software.
+//! `cluster export` converts a trained model for other software. `cluster download` copies the
+//! files that a run has saved.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,18 +24,19 @@ use crate::error::{CliError, Context, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// Attempts to copy files that a program still changes.
+/// How many times to try downloading files that a running program keeps changing.
 const DOWNLOADS_MAX: u32 = 10;
-/// The folder of a download with what a run has logged.
+/// The subfolder of a download that holds the run's logged artifacts.
 const ARTIFACTS: &str = "artifacts";
 
-/// `cluster export MODEL --format FORMAT`.
+/// Runs `cluster export MODEL --format FORMAT`.
 pub async fn export(global: &Global, args: &Export) -> Result<()> {
     let to = match &args.output {
         Some(path) => path.clone(),
         None => default_output(&args.model, args.format)?,
     };
     check_output(&to)?;
+
     let found = models::locate(global, &args.model).await?;
     let is_files = args.format == ExportFormat::Files && args.adapter.is_none();
     if !found.is_built_in {
@@ -44,12 +46,14 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
     if is_files {
         return write_learned(global, &args.model, &files, &to);
     }
+
     let ModelFiles { mut descriptor, weights, .. } = files;
     if let Some(name) = &args.adapter {
         let mut model = Adapting::new(&descriptor, &weights)?;
         model.choose(name)?;
         descriptor = model.descriptor();
     }
+
     let model = || {
         let algorithm = algorithms::algorithm(&descriptor.algorithm);
         algorithm.and_then(|it| it.export(&descriptor, &weights)).map_err(ServeError::from)
@@ -61,6 +65,7 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
         ExportFormat::Peft => Written::Folder(Adapting::new(&descriptor, &weights)?.to_peft()?),
         ExportFormat::Files => return Err(CliError::usage("--adapter needs another --format")),
     };
+
     let staged = Staged::beside(&to)?;
     written.write(&staged.path).or_internal(unwritable(&to))?;
     if args.format != ExportFormat::Peft
@@ -71,7 +76,7 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
     staged.publish(global, written.bytes())
 }
 
-/// The files do not show whether they contain an adapter.
+/// Reports which adapter was merged or left out, because the exported files do not show it.
 fn tell_of_adapters(model: &Adapting, is_asked: bool) {
     let (names, chosen) = (model.names(), model.chosen());
     if names.iter().any(|name| name == chosen) {
@@ -84,7 +89,8 @@ fn tell_of_adapters(model: &Adapting, is_asked: bool) {
     }
 }
 
-/// Writes the files of a model that a program serves. `is_asked`: the user has asked for just that.
+/// Copies the files of a model that is not built in. Such a model cannot be converted, so this
+/// fails unless the user passed `--format files` (`wants_files`).
 async fn copy_files(global: &Global, model: &Located, is_asked: bool, to: &Path) -> Result<()> {
     let Located { id, kind, fact, .. } = model;
     if fact.chain.is_some() {
@@ -96,6 +102,7 @@ async fn copy_files(global: &Global, model: &Located, is_asked: bool, to: &Path)
             "model `{id}` ({kind}) cannot be converted: `--format files` writes it as its library has saved it"
         )));
     }
+
     let staged = Staged::beside(to)?;
     model.write(fact, &staged.path).await?;
     let bytes = Tree::of_folder(&staged.path)?.bytes();
@@ -104,16 +111,19 @@ async fn copy_files(global: &Global, model: &Located, is_asked: bool, to: &Path)
         let hint = "check that `store.uri` is the store in which it was saved";
         return Err(CliError::new(ExitClass::NotFound, text).with_hint(hint));
     }
+
     staged.publish(global, bytes)
 }
 
-/// Writes a learner's files for other software, or its own if it has none.
+/// Exports a built-in model that is not a neural network: in another library's format if it has
+/// one, and otherwise in Cohort's own.
 fn write_learned(global: &Global, model: &str, files: &ModelFiles, to: &Path) -> Result<()> {
     let ModelFiles { descriptor, weights, .. } = files;
     if algorithms::algorithm(&descriptor.algorithm)?.schema().engine == Engine::Network {
         let text = format!("model `{model}` is a neural network: choose another --format");
         return Err(CliError::usage(text));
     }
+
     let staged = Staged::beside(to)?;
     fs::create_dir(&staged.path).or_internal(unwritable(to))?;
     if algorithms::write_exports(descriptor, weights, &staged.path)?.is_empty() {
@@ -123,10 +133,11 @@ fn write_learned(global: &Global, model: &str, files: &ModelFiles, to: &Path) ->
     staged.publish(global, bytes)
 }
 
-/// `cluster download NAME`.
+/// Runs `cluster download NAME`.
 pub async fn download(global: &Global, args: &Download) -> Result<()> {
     let to = args.output.clone().unwrap_or_else(|| args.name.as_str().into());
     check_output(&to)?;
+
     let (access, section) = Access::find(global)?;
     let client = Reader::open(global, &access).await?;
     let (id, is_command): (Name, bool) = match client.workload(KIND_COMMAND, &args.name).await {
@@ -146,6 +157,7 @@ pub async fn download(global: &Global, args: &Download) -> Result<()> {
         }
     };
     drop(client);
+
     let store = Store::open(&section, &section.uri)?;
     let mut attempts = 1..DOWNLOADS_MAX;
     loop {
@@ -157,20 +169,23 @@ pub async fn download(global: &Global, args: &Download) -> Result<()> {
                 "programs save files in the folders CLUSTER_CHECKPOINT_DIR and CLUSTER_OUTPUT_DIR, or log artifacts with MLflow",
             ));
         }
+
         match write_files(global, &store, &tree, &logged, &to).await {
-            // The program has replaced a file meanwhile, and the store no longer has the old one.
+            // The program replaced a file during the download, and the store no longer has the old
+            // one.
             Err(error) if error.class() == ExitClass::NotFound && attempts.next().is_some() => {}
             written => return written,
         }
     }
 }
 
-/// All files that a run has logged, with their paths.
+/// Returns the path and handle of every artifact that a run has logged.
 async fn logged(artifacts: &Artifacts) -> Result<Vec<(String, artifacts::File)>> {
     let failed = |error: ArtifactError| match error {
         ArtifactError::Store(error) => CliError::from(error),
         other => CliError::new(ExitClass::NotFound, other.to_string()),
     };
+
     let (mut folders, mut files) = (vec![String::new()], Vec::new());
     while let Some(folder) = folders.pop() {
         for entry in artifacts.list(&folder, None, usize::MAX).await.map_err(failed)?.entries {
@@ -178,7 +193,7 @@ async fn logged(artifacts: &Artifacts) -> Result<Vec<(String, artifacts::File)>>
                 folders.push(entry.path);
                 continue;
             }
-            // This refuses a path that leaves the folder.
+            // `open` rejects a path that escapes the artifacts folder.
             let file = artifacts.open(&entry.path).await.map_err(failed)?;
             files.push((entry.path, file));
         }
@@ -186,7 +201,7 @@ async fn logged(artifacts: &Artifacts) -> Result<Vec<(String, artifacts::File)>>
     Ok(files)
 }
 
-/// Writes a folder. It appears whole or not at all.
+/// Writes the saved files and artifacts to a new folder, atomically.
 async fn write_files(
     global: &Global,
     store: &Store,
@@ -196,6 +211,7 @@ async fn write_files(
 ) -> Result<()> {
     let staged = Staged::beside(to)?;
     tree.restore(store, &staged.path, false).await?;
+
     for (path, file) in logged {
         let path = staged.path.join(ARTIFACTS).join(path);
         fs::create_dir_all(parent(&path)).or_internal(unwritable(to))?;
@@ -205,6 +221,7 @@ async fn write_files(
             copy.write_all(&part?).or_internal(unwritable(to))?;
         }
     }
+
     staged.publish(global, tree.bytes() + logged.iter().map(|(_, file)| file.bytes).sum::<u64>())
 }
 
@@ -235,7 +252,7 @@ fn unwritable(to: &Path) -> String {
     format!("cannot write `{}`", to.display())
 }
 
-/// A path in the current folder, named after the model.
+/// Returns a path in the current folder, named after the model.
 fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
     let name = models::stem(Path::new(model)).ok_or_else(|| {
         CliError::usage(format!(
@@ -277,7 +294,7 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// What an export consists of.
+/// An exported model in memory.
 enum Written {
     File(Vec<u8>),
     Folder(Vec<ExportedFile>),

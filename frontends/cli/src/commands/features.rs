@@ -1,4 +1,5 @@
-//! `cluster features`: feature groups and their records.
+//! `cluster features` manages the feature store. A feature group keeps the newest values of its
+//! records in an *online store*, and their full history in an *offline store*.
 
 mod tables;
 mod work;
@@ -26,7 +27,7 @@ use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// `cluster features …`.
+/// Subcommands of `cluster features`.
 #[derive(Debug, Subcommand)]
 pub enum FeaturesCommand {
     /// Create a feature group, from a table or from a list of features.
@@ -36,11 +37,12 @@ pub enum FeaturesCommand {
     List,
     /// Show a group with its features.
     Show(Named),
-    /// Find features by words in their names, descriptions and parameters, and in those of their groups.
+    /// Search the names, descriptions and parameters of features and their groups.
     Search(Search),
-    /// Add features to a group, or change its descriptions or its expiry. A stopped group then takes writes again.
+    /// Add features to a group, or change its descriptions or its expiry. A stopped group then
+    /// accepts writes again.
     Change(Change),
-    /// Write the rows of a table to a group. If one of them is wrong, nothing is written.
+    /// Write the rows of a table to a group. If any row is invalid, nothing is written.
     Load(Load),
     /// Print the newest values of records, from the online store.
     Get(Get),
@@ -48,7 +50,8 @@ pub enum FeaturesCommand {
     Remove(Remove),
     /// Run a query in DuckDB's SQL on the offline store. Each group is a table.
     Sql(Sql),
-    /// Make a training set: add to each row of a table the features as they were at the time of that row.
+    /// Build a training set with a point-in-time join: each row of a table gets the feature values
+    /// as of its time.
     Join(Join),
     /// Delete a group with its online store. The files of its offline store stay.
     Delete(Named),
@@ -58,14 +61,14 @@ const EXAMPLES: &str = "Examples:
   cluster features create customers --id customer --time updated --from customers.csv
   cluster features create clicks --id user --time at --feature user:string --feature at:float --feature count:integer --ttl 7d";
 
-/// Names a group.
+/// Arguments of the subcommands that take only a group's name.
 #[derive(Debug, Args)]
 pub struct Named {
     /// The feature group.
     group: String,
 }
 
-/// `cluster features create`.
+/// Arguments of `cluster features create`.
 #[derive(Debug, Args)]
 pub struct Create {
     /// The name of the group.
@@ -73,7 +76,7 @@ pub struct Create {
     /// The feature that identifies a record.
     #[arg(long, value_name = "FEATURE")]
     id: String,
-    /// The feature with the time from which the values of a record hold: ISO 8601, or seconds since 1970.
+    /// The feature with a record's event time: ISO 8601, or seconds since 1970.
     #[arg(long, value_name = "FEATURE")]
     time: String,
     /// A table whose columns become the features, and whose rows are loaded: a path or s3://bucket/key.
@@ -85,10 +88,10 @@ pub struct Create {
     feature: Vec<Feature>,
     #[command(flatten)]
     reading: Reading,
-    /// What the group is about.
+    /// A description of the group.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// Records expire so long after their event time, such as 30d.
+    /// Records expire this long after their event time, such as 30d.
     #[arg(long, value_name = "TIME")]
     ttl: Option<Span>,
     /// Where the offline store is [default: s3://cohort/features, or files/features in the store if that is S3].
@@ -102,15 +105,15 @@ pub struct Create {
     tag: Vec<String>,
 }
 
-/// `cluster features search`.
+/// Arguments of `cluster features search`.
 #[derive(Debug, Args)]
 pub struct Search {
-    /// All of them must occur, in upper or lower case.
+    /// Words that must all occur. Case is ignored.
     #[arg(required = true)]
     words: Vec<String>,
 }
 
-/// `cluster features change`.
+/// Arguments of `cluster features change`.
 #[derive(Debug, Args)]
 pub struct Change {
     /// The feature group.
@@ -124,12 +127,12 @@ pub struct Change {
     /// The description of the group.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// Records that are written from now on expire so long after their event time; 0s: never.
+    /// Records written from now on expire this long after their event time; 0s means never.
     #[arg(long, value_name = "TIME")]
     ttl: Option<Span>,
 }
 
-/// `cluster features get`.
+/// Arguments of `cluster features get`.
 #[derive(Debug, Args)]
 pub struct Get {
     /// The feature group.
@@ -142,7 +145,7 @@ pub struct Get {
     feature: Vec<String>,
 }
 
-/// `cluster features remove`.
+/// Arguments of `cluster features remove`.
 #[derive(Debug, Args)]
 pub struct Remove {
     /// The feature group.
@@ -150,8 +153,8 @@ pub struct Remove {
     /// The ids of the records.
     #[arg(required = true, value_name = "ID", allow_negative_numbers = true)]
     ids: Vec<String>,
-    /// The event time of the deletion, written as the group's event times are. It must be later than that of each record
-    /// [default: now].
+    /// The event time of the deletion, in the group's time format. It must be later than each
+    /// record's event time [default: now].
     #[arg(long)]
     time: Option<String>,
 }
@@ -173,7 +176,7 @@ fn seconds(ttl: Span) -> Option<u64> {
     Some(ttl.as_millis().div_ceil(1000)).filter(|seconds| *seconds > 0)
 }
 
-/// A value for a table.
+/// Formats a feature value as a table cell.
 fn shown(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => String::new(),
@@ -182,7 +185,7 @@ fn shown(value: Option<&Value>) -> String {
     }
 }
 
-/// Runs a subcommand.
+/// Runs a `cluster features` subcommand.
 pub async fn execute(global: &Global, command: FeaturesCommand) -> Result<()> {
     match command {
         FeaturesCommand::Create(args) => create(global, &args).await,
@@ -217,17 +220,19 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
             return Err(CliError::usage(text));
         }
     }
+
     let (access, store) = Access::find(global)?;
     let (client, name) = (access.connect().await?, name_of(&args.group));
     let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
     let uri = args.offline.clone().unwrap_or(crate::context::files(global).await + "features");
-    // This creates the cluster's own bucket.
+    // Called for its side effect of creating the cluster's own bucket.
     folder_of(&uri, &store);
     if !Buckets::at(&store, &uri).accepts(&uri) {
         let text =
             format!("--offline {uri}: expected s3://BUCKET/PREFIX with a bucket that exists");
         return Err(CliError::usage(text));
     }
+
     let mut spec = FeatureGroupSpec {
         title: Some(args.group.clone()),
         description: args.description.clone().unwrap_or_default(),
@@ -239,9 +244,10 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
         ttl_seconds: args.ttl.and_then(seconds),
         request: None,
     };
+
     let mut rows = None;
     if let Some(table) = &args.from {
-        // Before the work, which can take long.
+        // Check for a name conflict before reading the table, which can take a long time.
         if client.probing().feature_group(&args.group).await.is_ok() {
             let text = format!("feature group `{}` already exists", args.group);
             return Err(CliError::new(ExitClass::Conflict, text)
@@ -252,11 +258,13 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
             .map_err(|error| CliError::internal(error.to_string()))?;
         rows = Some(done);
     }
+
     let group = client.apply::<FeatureGroup>(name, &spec, tags, Expected::Absent).await?;
     show(global, &group);
+
     let Some(rows) = rows else { return Ok(()) };
     let hint = format!("the group exists: `cluster features load {} TABLE` fills it", args.group);
-    let written = tables::write(global, &client, (&args.group, group), &rows, None).await;
+    let written = tables::write(global, &client, &args.group, group, &rows, None).await;
     written.map_err(|error| error.with_hint(hint))
 }
 
@@ -291,6 +299,7 @@ fn show(global: &Global, group: &FeatureGroupRecord) {
     if global.json {
         return output::json(group);
     }
+
     let spec = &group.spec;
     let facts = [
         ("feature group", Some(title(group).to_owned())),
@@ -304,6 +313,7 @@ fn show(global: &Global, group: &FeatureGroupRecord) {
     ];
     let facts = facts.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?]));
     output::rows(facts.collect());
+
     output::line("");
     let row = |it: &Feature| vec![it.name.clone(), type_of(it), it.description.clone()];
     output::table(&["feature", "type", "description"], spec.features.iter().map(row).collect(), "");
@@ -317,6 +327,7 @@ async fn search(global: &Global, words: &[String]) -> Result<()> {
             "description": feature.description,
         })
     });
+
     let header = ["group", "feature", "type", "description"];
     let row = |found: &Value| header.iter().map(|name| shown(found.get(*name))).collect();
     output::list(global, &Vec::from_iter(found), &header, row, "no feature matches");
@@ -337,12 +348,14 @@ async fn change(global: &Global, args: &Change) -> Result<()> {
                 at.ok_or_else(|| CliError::usage(api::document::unknown("feature", name, &names)))?;
             description.clone_into(&mut spec.features[at].description);
         }
+
         if let Some(description) = &args.description {
             spec.description.clone_from(description);
         }
         spec.ttl_seconds = args.ttl.map_or(spec.ttl_seconds, seconds);
         Ok(())
     };
+
     let (client, name) = (connect(global).await?, name_of(&args.group));
     show(global, &client.update::<FeatureGroup, CliError>(name.as_str(), edit).await?);
     Ok(())
@@ -355,6 +368,7 @@ async fn get(global: &Global, Get { group, ids, feature }: Get) -> Result<()> {
         let features = client.feature_group(&group).await?.spec.features;
         names.extend(features.into_iter().map(|it| it.name));
     }
+
     let all = client.read_features(&group, ids.clone(), feature).await?;
     let found = Vec::from_iter(all.iter().flatten());
     if global.json {
@@ -363,13 +377,14 @@ async fn get(global: &Global, Get { group, ids, feature }: Get) -> Result<()> {
             output::json(&json!({ "id": id, "values": values, "expires_ms": expires_ms }));
         }
     } else if !found.is_empty() {
-        // A row for each feature, because there can be many.
+        // Print features as rows rather than columns, because there can be many.
         let row = |name: &String| -> Vec<String> {
             let values = found.iter().map(|it| shown(it.values.get(name)));
             [name.clone()].into_iter().chain(values).collect()
         };
         output::rows(names.iter().map(row).collect());
     }
+
     check_found(&group, &ids, &all)
 }
 
@@ -379,12 +394,13 @@ fn check_found(group: &str, ids: &[String], all: &[Option<Found>]) -> Result<()>
     if missing.is_empty() {
         return Ok(());
     }
+
     let text = format!("feature group `{group}` has no record {}", missing.join(", "));
     Err(CliError::new(ExitClass::NotFound, text)
         .with_hint("`cluster features sql` shows those that have expired or were removed"))
 }
 
-/// The present time as a group writes its event times.
+/// Returns the current time in the group's event time format.
 fn now(spec: &FeatureGroupSpec) -> String {
     let now = jiff::Timestamp::now();
     match spec.features.iter().find(|it| it.name == spec.event_time).map(|it| it.kind) {
@@ -394,7 +410,8 @@ fn now(spec: &FeatureGroupSpec) -> String {
     }
 }
 
-/// Whether a deletion at this time would leave the record. The feature store refuses what is no time.
+/// Returns whether a deletion is too early to remove the record. Malformed times give `false`,
+/// because the feature store rejects them anyway.
 fn is_too_early(deletion: &str, record: &str) -> bool {
     fn at_most<T: std::str::FromStr + PartialOrd>(first: &str, second: &str) -> bool {
         matches!((first.parse::<T>(), second.parse::<T>()), (Ok(first), Ok(second)) if first <= second)
@@ -403,16 +420,18 @@ fn is_too_early(deletion: &str, record: &str) -> bool {
 }
 
 async fn remove(global: &Global, Remove { group, mut ids, time }: Remove) -> Result<()> {
-    // A second deletion would count as one that came too early.
+    // A duplicate id would be reported as a deletion that came too early.
     ids.sort();
     ids.dedup();
+
     let client = connect(global).await?;
     let spec = client.feature_group(&group).await?.spec;
     let event_time = time.unwrap_or_else(|| now(&spec));
     if spec.online {
         let all = client.read_features(&group, ids.clone(), vec![spec.event_time.clone()]).await?;
         check_found(&group, &ids, &all)?;
-        // Before the write, because the offline store would note the deletion.
+        // Check before writing, because the offline store would record even an ineffective
+        // deletion.
         for (id, found) in ids.iter().zip(all.iter().flatten()) {
             let own = shown(found.values.get(&spec.event_time));
             if is_too_early(&event_time, &own) {
@@ -424,9 +443,11 @@ async fn remove(global: &Global, Remove { group, mut ids, time }: Remove) -> Res
             }
         }
     }
+
     let deletion = |id| Deletion { id, event_time: event_time.clone(), hard: false };
     let writes = Writes { delete: ids.into_iter().map(deletion).collect(), ..Writes::default() };
     let written = client.write_features(&group, writes).await?;
+
     let records = written.records - written.historic;
     let mut text = format!("removed {} from `{group}`", api::count(records, "record"));
     if written.historic > 0 {

@@ -1,4 +1,5 @@
-//! `cluster flight`: shows what the ranks of a job are doing, or what they did before they ended.
+//! `cluster flight` prints a job's flight recorder: the collective calls that each rank is in, or
+//! was in before it ended.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::reader::Reader;
 /// Number of operations that `--rank` shows. `--json` shows all.
 const ENTRIES_SHOWN: usize = 40;
 
-/// `cluster flight JOB`.
+/// Runs `cluster flight JOB`.
 pub async fn show(global: &Global, args: &Flight) -> Result<()> {
     let name = &args.name;
     let mut report = Reader::find(global).await?.flight(name, args.generation, args.stacks).await?;
@@ -28,10 +29,12 @@ pub async fn show(global: &Global, args: &Flight) -> Result<()> {
             return Err(CliError::new(ExitClass::NotFound, text));
         }
     }
+
     if global.json {
         output::json(&report);
         return Ok(());
     }
+
     let header = [
         "rank",
         "host",
@@ -45,6 +48,7 @@ pub async fn show(global: &Global, args: &Flight) -> Result<()> {
     ];
     output::table(&header, report.ranks.iter().map(row).collect(), "no ranks");
     report.notes.iter().chain(&report.verdict).for_each(|text| output::line(text));
+
     if args.rank.is_some() {
         report.ranks.iter().filter_map(|flight| flight.log.as_ref()).for_each(print_entries);
     }
@@ -58,6 +62,7 @@ fn row(flight: &RankFlight) -> Vec<String> {
         row.extend(["-", "none", "-", "-", "-", "-", "-"].map(str::to_owned));
         return row;
     };
+
     row.push(log.generation.0.to_string());
     let source = match flight.source {
         FlightSource::Live => "live",
@@ -65,6 +70,7 @@ fn row(flight: &RankFlight) -> Vec<String> {
         FlightSource::None => "none",
     };
     row.push(source.to_owned());
+
     let completed = log.last_completed();
     row.push(completed.map_or_else(|| "-".into(), |e| format!("{} #{}", e.group, e.sequence)));
     let since = |time: u64| seconds(nanoseconds(log.ago(time)));
@@ -80,6 +86,7 @@ fn row(flight: &RankFlight) -> Vec<String> {
             completed.and_then(|entry| entry.ended_ns).map_or_else(|| "-".into(), since),
         ]),
     }
+
     row.push(log.tag.clone());
     row
 }
@@ -92,7 +99,7 @@ fn host(flight: &RankFlight) -> String {
     }
 }
 
-/// The last operations of one rank, the newest last.
+/// Prints a rank's most recent operations, oldest first.
 fn print_entries(log: &FlightLog) {
     let surplus = log.entries.len().saturating_sub(ENTRIES_SHOWN);
     let rows = log.entries.iter().skip(surplus).map(|entry| entry_row(log, entry)).collect();
@@ -120,6 +127,7 @@ fn print_stacks(dump: &StackDump) {
         "" => String::new(),
         why => format!(" ({why})"),
     };
+
     output::line("");
     output::line(&format!(
         "threads of rank {} of generation {} on {}, process {}, {} ago{absent}:",
@@ -129,6 +137,7 @@ fn print_stacks(dump: &StackDump) {
         dump.pid,
         seconds(nanoseconds(ago))
     ));
+
     let mut alike: Vec<Vec<&ThreadStack>> = Vec::new();
     for thread in &dump.threads {
         let key = |thread: &ThreadStack| (thread.position(), thread.frames.clone());
@@ -137,6 +146,7 @@ fn print_stacks(dump: &StackDump) {
             None => alike.push(vec![thread]),
         }
     }
+
     for threads in alike {
         let name = |t: &&ThreadStack| format!("`{}` {} ({} ms)", t.name, t.id, t.cpu_ms);
         let names: Vec<String> = threads.iter().map(name).collect();

@@ -1,4 +1,4 @@
-//! `cluster flow`: prepares a table with the steps of a file.
+//! `cluster flow` runs a *flow*: a TOML file of data preparation steps that are applied to a table.
 
 use std::path::{Path, PathBuf};
 
@@ -25,31 +25,32 @@ use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
 use crate::{context, follow, output, waiting};
 
-/// `cluster flow`.
+/// Subcommands of `cluster flow`.
 #[derive(Debug, Subcommand)]
 pub enum FlowCommand {
-    /// Run a flow. It writes its tables, and saves what it has fitted as a model.
+    /// Run a flow, write its tables, and save its fitted steps as a model.
     Run(Box<FlowRun>),
-    /// List the types of steps, or describe one.
+    /// List the step types, or describe one.
     Steps {
-        /// A type of steps, or `source` for the keys of a table.
+        /// A step type, or `source` for the keys of a table.
         name: Option<String>,
     },
 }
 
-/// `cluster flow run`.
+/// Arguments of `cluster flow run`.
 #[derive(Debug, Default, Args)]
 pub struct FlowRun {
-    /// The flow. Its paths start in its folder.
+    /// The flow file. Paths in it are relative to its folder.
     #[arg(value_name = "FLOW.toml")]
     file: PathBuf,
-    /// The name of the run and of its model [default: that of the flow].
+    /// The name of the run and of its model [default: the flow's name].
     #[arg(long)]
     name: Option<Name>,
-    /// A folder that gets the tables, as a path or as s3://bucket/key [default: none; `cluster download` fetches them].
+    /// The folder to write the tables to, as a path or as s3://bucket/key [default: none;
+    /// `cluster download` fetches them].
     #[arg(long, value_name = "URI")]
     output: Option<String>,
-    /// Read a table from another address. The main table is named `source`.
+    /// Read a table from a different URI. The main table is named `source`.
     #[arg(long, value_name = "TABLE=URI")]
     data: Vec<String>,
     /// Change a value of the file, such as `--set seed=2`. May be repeated.
@@ -58,31 +59,31 @@ pub struct FlowRun {
     /// The password of a database: NAME takes its value from this shell, NAME=FILE from a file.
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
-    /// Its memory, such as 2GiB; with more, large tables are faster [default: about 500MB].
+    /// Memory for the run, such as 2GiB; more speeds up large tables [default: about 500MB].
     #[arg(long)]
     memory: Option<ByteSize>,
-    /// The experiment to which the run belongs. It is created with its first run.
+    /// The experiment that the run belongs to. A new experiment is created automatically.
     #[arg(long, value_name = "NAME")]
     experiment: Option<String>,
-    /// Print its name and return at once.
+    /// Print the run's name and return at once.
     #[arg(long, short, conflicts_with = "local")]
     detach: bool,
-    /// Run it on this machine without a cluster.
+    /// Run the flow on this machine without a cluster.
     #[arg(long)]
     local: bool,
 }
 
-/// A flow as a command, whose secrets are not encrypted yet.
+/// A validated flow, converted to a command. Its secrets are not encrypted yet.
 pub struct Checked {
-    /// The command.
+    /// The command that runs the flow.
     pub command: CommandSpec,
-    /// Its secrets by their names.
+    /// The name and value of each secret.
     pub secrets: Vec<(String, Secret)>,
-    /// Whether it reads a database server, whose content no cache can see.
+    /// Whether the flow reads from a database server, whose changes a cache cannot detect.
     pub reads_server: bool,
 }
 
-/// Runs a command of `cluster flow`.
+/// Runs a `cluster flow` subcommand.
 pub async fn execute(global: &Global, command: FlowCommand) -> Result<()> {
     match command {
         FlowCommand::Run(args) => start(global, &args).await,
@@ -90,27 +91,26 @@ pub async fn execute(global: &Global, command: FlowCommand) -> Result<()> {
     }
 }
 
-/// The options for a file that is submitted, if it is a flow.
-pub fn of_file(args: &Submit) -> Option<FlowRun> {
-    let table: toml::Table = document::read_text(&args.job.path).ok()?.parse().ok()?;
-    table.get(SOURCE).is_some_and(toml::Value::is_table).then(|| FlowRun {
+/// The options for a submitted flow.
+pub fn of_file(args: &Submit) -> FlowRun {
+    FlowRun {
         file: args.job.path.clone(),
         set: args.job.overrides.clone(),
         experiment: args.experiment.clone(),
         detach: !args.follow && !args.local,
         local: args.local,
         ..FlowRun::default()
-    })
+    }
 }
 
-/// What a schedule or a trigger starts.
+/// Returns the flow as a workload for a schedule or a trigger to start.
 pub fn child(args: &FlowRun) -> Result<Child> {
     let in_a_pipeline =
         |error: CliError| error.with_hint("a flow can also be a step of a pipeline, with `secret`");
     Ok(Child::Workload(args.check().map_err(in_a_pipeline)?.command.into()))
 }
 
-/// The table `flow` of a pipeline's step.
+/// Parses the `flow` table of a pipeline step.
 pub fn step(origin: &str, mut keys: toml::Table) -> Result<Checked> {
     let Some(toml::Value::String(file)) = keys.remove("file") else {
         return Err(CliError::usage("expected file = \"flow.toml\""));
@@ -121,14 +121,14 @@ pub fn step(origin: &str, mut keys: toml::Table) -> Result<Checked> {
     table::options::<FlowRun>(origin, "flow run", &keys, vec![file])?.check()
 }
 
-/// The flow in a file, with absolute addresses. `data`: other addresses, as `TABLE=URI`.
+/// Loads a flow file and makes its URIs absolute. `data` overrides them, as `TABLE=URI`.
 pub fn located(file: PathBuf, data: Vec<String>) -> Result<Flow> {
-    // After `./`, no name of a table is taken for a placeholder.
+    // The `./` prefix keeps a table's file name from being mistaken for a placeholder.
     let args = FlowRun { file: Path::new(".").join(file), data, ..FlowRun::default() };
     args.locate(args.read()?)
 }
 
-/// The values of the options `--secret`, among which must be all that a flow needs.
+/// Resolves the `--secret` options. Fails if the flow needs a secret that is not among them.
 pub fn secrets(flow: &Flow, given: &[String]) -> Result<Vec<(String, Secret)>> {
     let secrets = given.iter().map(|text| run::secret(text)).collect::<Result<Vec<_>>>()?;
     let is_missing = |name: &String| secrets.iter().all(|(own, _)| own != name);
@@ -149,12 +149,13 @@ impl FlowRun {
             api::job::apply(&mut table, &self.set)?;
             flow = document::from_table(table, &format!("{origin} with --set"))?;
         }
-        // First, so that no other message can show a password.
+
+        // Validate first, so that no other error message can reveal a password.
         flow.check().map_err(|why| CliError::usage(format!("`{origin}`: {why}")))?;
         Ok(flow)
     }
 
-    /// The flow with absolute addresses.
+    /// Applies `--data`, and makes all of the flow's URIs absolute.
     fn locate(&self, mut flow: Flow) -> Result<Flow> {
         let folder = self.file.parent().unwrap_or(Path::new(""));
         let in_file = flow.channels().into_iter().map(|(name, uri)| match uri.contains("://") {
@@ -167,6 +168,7 @@ impl FlowRun {
             let (name, uri) = text.split_once('=').ok_or_else(wrong)?;
             uris.push((name.to_owned(), uri.to_owned()));
         }
+
         let names = Vec::from_iter(flow.sources().map(|(name, _)| name.to_owned()));
         let names = Vec::from_iter(names.iter().map(String::as_str));
         for (name, uri) in uris {
@@ -174,6 +176,7 @@ impl FlowRun {
                 if name == SOURCE { Some(&mut flow.source) } else { flow.tables.get_mut(&name) };
             let keys =
                 keys.ok_or_else(|| CliError::usage(document::unknown("table", &name, &names)))?;
+
             let is_file = uri.starts_with("file://") || is_object(&uri);
             if uri.contains("://") && !is_file && !is_server(&uri) {
                 return Err(CliError::usage(format!(
@@ -199,18 +202,20 @@ impl FlowRun {
         let output = self.output.as_deref().map(|uri| address("output", uri)).transpose()?;
         let mut command =
             flow.command(self.name(&flow)?, output.as_deref()).map_err(CliError::usage)?;
+
         command.experiment.clone_from(&self.experiment);
         command.resources.memory = self.memory;
         command
             .environment
             .extend(self.memory.map(|it| ("COHORT_MEMORY".to_owned(), it.0.to_string())));
+
         let secrets = secrets(&flow, &self.secret)?;
         let reads_server = command.channels.len() < flow.sources().count();
         Ok(Checked { command, secrets, reads_server })
     }
 }
 
-/// `cluster flow run`.
+/// Runs `cluster flow run`.
 pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
     let (Checked { command, secrets, .. }, mut signals) = (args.check()?, Signals::new()?);
     let sealed = async |access: &Access| {
@@ -220,6 +225,7 @@ pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
         })
     };
     let name = command.name.as_str();
+
     if args.local {
         command.channels.values().try_for_each(|uri| check_exists(uri))?;
         let dir = global.dir.clone().unwrap_or_else(|| context::free_run_folder(name));
@@ -228,13 +234,15 @@ pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
             finish(global, &client, &sealed(&access).await?, signals).await
         };
         let (id, model) = Embedded::run(options, &mut signals, work).await?;
-        tell(global, &command, (id.as_str(), model), &format!(" --dir {}", dir.display()));
+        tell(global, &command, id.as_str(), model, &format!(" --dir {}", dir.display()));
         return Ok(());
     }
-    let access = Access::find(global)?.0;
+
+    let (access, _) = Access::find(global)?;
     if access.is_here() {
         command.channels.values().try_for_each(|uri| check_exists(uri))?;
     }
+
     let client = access.connect().await?;
     if args.detach {
         let id = client.submit(&sealed(&access).await?).await?.id;
@@ -242,12 +250,14 @@ pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
         output::result(global, &json!({ "flow": name, "id": id, "state": "queued" }), &text);
         return Ok(());
     }
+
     let (id, model) = finish(global, &client, &sealed(&access).await?, &mut signals).await?;
-    tell(global, &command, (id.as_str(), model), "");
+    tell(global, &command, id.as_str(), model, "");
     Ok(())
 }
 
-/// Prints the output of the command until its files are published. Returns its id, and its model if it has one.
+/// Submits the command, prints its output, and waits until its files are published. Returns its id,
+/// and its model if it has one.
 async fn finish(
     global: &Global,
     client: &ClusterClient,
@@ -258,17 +268,20 @@ async fn finish(
     let followed = run::follow(global, client, &started, signals, false).await?;
     let (id, name) = (started.id(), command.name.as_str());
     follow::outcome(name, &followed.unwrap_or_else(|error| output::end_unread(&error)))?;
+
     let is_over = |it: &Workload<CommandSpec>| !is_unpublished(&it.spec.outputs, &it.status);
     let published = client.wait_until(KIND_COMMAND, id, is_over);
     let ended = waiting::announce("the results to be copied to the output", published).await?;
     let status = ended.ok_or_else(|| ClientError::NotFound(format!("`{id}` was deleted")))?.status;
     follow::outcome(name, &status)?;
+
     let version = status.model_version.unwrap_or(1);
     Ok((id.to_owned(), status.model.map(|_| format!("{name}:{version}"))))
 }
 
-/// `dir`: the option with which other commands find a local run.
-fn tell(global: &Global, command: &CommandSpec, (id, model): (&str, Option<String>), dir: &str) {
+/// Prints where the results are. For a local run, `dir_flag` is the `--dir` option that other
+/// commands need to find it.
+fn tell(global: &Global, command: &CommandSpec, id: &str, model: Option<String>, dir: &str) {
     let (name, uri) = (&command.name, command.outputs.first().map(|it| it.uri.as_str()));
     let mut text = match uri {
         Some(uri) => format!("the tables are in {}", uri.trim_start_matches("file://")),
@@ -279,6 +292,7 @@ fn tell(global: &Global, command: &CommandSpec, (id, model): (&str, Option<Strin
             "\n`cluster combine {model} MODEL --name NAME` puts the flow in front of a model"
         );
     }
+
     let document =
         json!({ "flow": name, "id": id, "state": "succeeded", "output": uri, "model": model });
     output::result(global, &document, &text);
@@ -291,6 +305,7 @@ fn steps(global: &Global, name: Option<&str>) -> Result<()> {
         output::list(global, all, &header, |it| vec![it.name.clone(), it.description.clone()], "");
         return Ok(());
     };
+
     let fields = match all.iter().find(|step| step.name == name) {
         Some(step) => &step.fields,
         None if name == SOURCE => &description().source,
@@ -299,6 +314,7 @@ fn steps(global: &Global, name: Option<&str>) -> Result<()> {
             return Err(CliError::usage(document::unknown("type", name, &names)));
         }
     };
+
     let row = |field: &Field| {
         let value =
             if field.options.is_empty() { field.kind.clone() } else { field.options.join(", ") };

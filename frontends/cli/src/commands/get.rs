@@ -1,4 +1,5 @@
-//! `cluster get`: lists or shows the records of any kind.
+//! `cluster get` lists the cluster's records of one kind, such as jobs or models, or shows a single
+//! record.
 
 use api::protocol::query::{Condition, Operator};
 use clap::Args;
@@ -16,12 +17,12 @@ use crate::reader::Reader;
 /// Arguments of `cluster get`.
 #[derive(Debug, Args)]
 pub struct Get {
-    /// What to list.
+    /// The kind of record to list.
     #[arg(value_parser = named::kind_parser())]
     kind: String,
     /// Show the whole record with this name or id.
     name: Option<String>,
-    /// Show that record for people, with one field in each line, instead of as JSON.
+    /// Show that record as text, one field per line, instead of as JSON.
     #[arg(long, requires = "name")]
     describe: bool,
     #[command(flatten)]
@@ -31,16 +32,20 @@ pub struct Get {
 pub async fn get(global: &Global, args: &Get) -> Result<()> {
     let mut query = args.listing.query(&[&args.kind])?;
     let client = Reader::find(global).await?;
+
     if let Some(name) = &args.name {
-        // The secret of a whole key must not reach messages and the audit log.
+        // If the user passed a whole access key, drop its secret part, so that it cannot reach
+        // error messages or the audit log.
         let name = name.split(|it: char| args.kind == "key" && matches!(it, '.' | '_')).next();
         let name = name.unwrap_or_default();
-        // The name of an image can have more characters than that of its record.
+
+        // An image name can contain characters that its record's name cannot.
         let image = match args.kind.as_str() {
             "image" => Some(super::images::find(&client, name).await?.0.id),
             _ => None,
         };
         let name = image.as_deref().unwrap_or(name);
+
         let found = named::find(&client, &[&args.kind], name, |_| true).await;
         let is_default = args.kind == "project" && name == api::records::DEFAULT_PROJECT;
         let found = found.map_err(|error| {
@@ -53,6 +58,7 @@ pub async fn get(global: &Global, args: &Get) -> Result<()> {
         })?;
         query.filter.push(Condition::new("id", Operator::Equal, found.envelope.id));
     }
+
     let layout = Records { args, is_filtered: !query.filter.is_empty() };
     args.listing.print(global, &client, query, &layout).await
 }
@@ -62,7 +68,7 @@ struct Records<'a> {
     is_filtered: bool,
 }
 
-/// The record with its kind and state.
+/// Returns the record as JSON, with its kind and state added.
 fn document(entry: &Entry) -> Result<Value> {
     let mut document: Value = entry.record().or_internal("cannot read a record")?;
     document["kind"] = entry.kind.as_str().into();
@@ -86,6 +92,7 @@ impl Layout for Records<'_> {
                 .for_each(|line| output::line(&output::cell(line)));
             return Ok(());
         }
+
         let kind = &self.args.kind;
         let mut columns =
             kinds::named(kind).map(|kind| kind.columns().to_vec()).unwrap_or_default();
@@ -95,12 +102,14 @@ impl Layout for Records<'_> {
             .retain(|it| kind != api::records::KIND_MODEL || !kinds::model::UNLISTED.contains(it));
         columns.retain(|it| *it != kinds::command::LISTED);
         columns.splice(0..0, fields.iter().map(String::as_str));
+
         let row = |entry: &Entry| {
             let Entry { envelope, row, .. } = entry;
             let own = columns.iter().map(|column| output::clip(&entry.cell(column), 40));
             let first = [envelope.id.clone(), row.phase.to_string()].into_iter();
             first.chain(own).chain([output::ago(row.created_ms), row.reason.clone()]).collect()
         };
+
         let header = ["id", "state"].into_iter().chain(columns.iter().map(|column| title(column)));
         let header: Vec<&str> = header.chain(["created", "reason"]).collect();
         let empty = match (self.is_filtered, kind.as_str()) {
@@ -116,6 +125,7 @@ impl Layout for Records<'_> {
             }
             (false, _) => format!("no {kind} exists"),
         };
+
         let projects = entries.iter().map(|it| it.envelope.project());
         output::table_of_projects(&header, entries.iter().map(row).collect(), projects, &empty);
         Ok(())

@@ -1,10 +1,12 @@
-//! The top help: the everyday commands, and then all commands by stage.
+//! The top-level `cluster --help`: first the everyday commands, then all commands by workflow
+//! stage.
 
 /// The commands of one stage. Every command is in exactly one group.
 struct Group {
     title: &'static str,
-    /// The commands that the help begins with: an example without `cluster`, and what it does.
+    /// The commands listed at the top of the help: an example without `cluster`, and a description.
     everyday: &'static [(&'static str, &'static str)],
+    /// The names of the remaining commands, separated by spaces.
     others: &'static str,
     example: &'static str,
 }
@@ -121,17 +123,19 @@ impl Group {
     }
 }
 
-/// The template of the top help, for clap.
+/// Returns the clap template for the top-level help.
 pub fn template() -> String {
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n\nCommands:\n".to_owned();
     for (example, what) in GROUPS.iter().flat_map(|group| group.everyday) {
         text += &format!("  {:<11}{what:<32}cluster {example}\n", name(example));
     }
+
     text += "\nAll commands by stage. `cluster COMMAND --help` describes one.\n";
     for group in GROUPS {
         let (title, names, example) = (group.title, group.names().join("  "), group.example);
         text += &format!("\n{title}:\n  {names}\n    Example: cluster {example}\n");
     }
+
     text + "\nOptions:\n{options}"
 }
 
@@ -146,6 +150,7 @@ mod tests {
         let shown = root.get_subcommands().filter(|it| !it.is_hide_set());
         let mut commands: Vec<&str> = shown.map(clap::Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(Group::names).collect();
+
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands, "enter each command once in GROUPS");
@@ -154,7 +159,7 @@ mod tests {
     #[test]
     fn every_example_parses_and_belongs_to_its_group() {
         for group in GROUPS {
-            for example in group.everyday.iter().map(|it| it.0).chain([group.example]) {
+            for example in group.everyday.iter().map(|(example, _)| *example).chain([group.example]) {
                 assert!(group.names().contains(&name(example)), "{example}");
                 let words = ["cluster"].into_iter().chain(example.split(' '));
                 let parsed = spelling::command().try_get_matches_from(words);

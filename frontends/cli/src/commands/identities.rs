@@ -1,4 +1,5 @@
-//! `cluster certs --workers` and `cluster revoke`: workers with their own certificate and key instead of the token.
+//! `cluster certs --workers` and `cluster revoke` manage worker identities. A worker with an
+//! identity uses its own certificate and key instead of the shared cluster token.
 
 use std::collections::BTreeMap;
 
@@ -26,12 +27,14 @@ pub async fn issue(global: &Global, args: &Certs) -> Result<()> {
     let authority = access.tls.is_enabled().then(|| authority(args, &access.tls)).transpose()?;
     let client = access.connect().await?.in_project("");
     make_private_folder(&args.output)?;
+
     for worker in &workers {
         let file = |ending: &str| args.output.join(format!("worker-{worker}.{ending}"));
         let known = match client.record::<WorkerIdentity>(worker.as_str()).await {
             Err(ClientError::NotFound(_)) if !args.renew => None,
             found => Some(found?),
         };
+
         if let Some(known) = known.as_ref().filter(|_| !args.renew) {
             let own = read_token(&file("token")).ok().and_then(|it| WorkerKey::parse(it.reveal()));
             if own.is_none_or(|own| own.hash != known.spec.present.key) {
@@ -43,17 +46,22 @@ pub async fn issue(global: &Global, args: &Certs) -> Result<()> {
         } else {
             let (key, text) = WorkerKey::create(worker).or_internal("cannot create a key")?;
             let issued = authority.as_ref().map(Authority::issue_worker).transpose()?;
-            let certificate = issued.as_ref().map(|it| it.2.clone()).unwrap_or_default();
+            let certificate =
+                issued.as_ref().map(|(_, _, fingerprint)| fingerprint.clone()).unwrap_or_default();
+
             let expected =
                 known.as_ref().map_or(Expected::Absent, |it| Expected::Revision(it.revision));
-            // What the worker uses holds until it has the new files, also after a second renewal.
+            // The credentials that the worker is using stay valid until it has the new files, even
+            // after a second renewal.
             let former = known.map(|it| it.spec.former.unwrap_or(it.spec.present));
             let spec = IdentitySpec {
                 present: Hashes { key: key.hash, certificate },
                 former,
                 ..IdentitySpec::default()
             };
-            // First, because a running worker may read these very files.
+
+            // Register the identity before writing the files, because a running worker may pick
+            // them up at once.
             client
                 .apply::<WorkerIdentity>(worker.clone(), &spec, BTreeMap::new(), expected)
                 .await?;
@@ -63,6 +71,7 @@ pub async fn issue(global: &Global, args: &Certs) -> Result<()> {
             }
             write_private(&file("token"), format!("{}\n", text.reveal()).as_bytes())?;
         }
+
         let mut text = format!("{worker}: {} is its cluster.token_file", file("token").display());
         let tls = authority.as_ref().map(|_| {
             let (certificate, key) = (file("pem"), file("key"));
@@ -79,7 +88,8 @@ pub async fn issue(global: &Global, args: &Certs) -> Result<()> {
     Ok(())
 }
 
-/// The authority in the folder, if it is the cluster's. No host would accept the certificates of another one.
+/// Opens the certificate authority in the output folder. Fails unless it is the cluster's, because
+/// no host would accept another authority's certificates.
 fn authority(args: &Certs, tls: &TlsSection) -> Result<Authority> {
     let own = read_authorities(&args.output).ok();
     let trusted = std::fs::read_to_string(&tls.ca).or_usage(tls.ca.display())?;
@@ -92,7 +102,7 @@ fn authority(args: &Certs, tls: &TlsSection) -> Result<Authority> {
     Authority::open(&args.output)
 }
 
-/// Revokes the identity of a worker. False: it has none.
+/// Deletes a worker's identity. Returns `false` if it has none.
 pub(super) async fn remove(client: &ClusterClient, worker: &str) -> Result<bool> {
     match client.in_project("").delete(WorkerIdentity::NAME, worker).await {
         Err(ClientError::NotFound(_)) => Ok(false),
@@ -100,22 +110,27 @@ pub(super) async fn remove(client: &ClusterClient, worker: &str) -> Result<bool>
     }
 }
 
-/// `cluster revoke WORKER`.
+/// Runs `cluster revoke WORKER`.
 pub async fn revoke(global: &Global, args: &WorkerName) -> Result<()> {
     let (worker, client) = (args.worker.parse::<Name>()?, connect(global).await?.in_project(""));
-    // First, or the host could join again at once. It may have seen any of them.
+
+    // Cancel all open invitations first. The host may have seen any of them, and could rejoin at
+    // once.
     let ended = match client.record::<WorkerIdentity>(worker.as_str()).await {
         Ok(_) => end_invitations(&client).await?,
-        // The revocation gives these errors, too, and the audit log notes its refusal.
+        // Let the revocation itself fail with these errors, so that the audit log records the
+        // refusal.
         Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Vec::new(),
         Err(error) => return Err(error.into()),
     };
+
     if !remove(&client, worker.as_str()).await? {
         let text = format!("no worker `{worker}` has its own identity");
         return Err(CliError::from(ClientError::NotFound(text)).with_hint(
             "`cluster get worker-identity` lists them; to shut out a worker that has the token, use `cluster token renew`",
         ));
     }
+
     let mut text = format!("revoked worker `{worker}`");
     if !ended.is_empty() {
         text += &format!(
@@ -134,7 +149,7 @@ async fn end_invitations(client: &ClusterClient) -> Result<Vec<String>> {
     for open in all.into_iter().filter(|it| it.spec.used < it.spec.uses) {
         match client.delete(Invitation::NAME, &open.id).await {
             Ok(_) => ended.push(open.id),
-            // It has just expired.
+            // The invitation has just expired.
             Err(ClientError::NotFound(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,4 +1,5 @@
-//! Finds and deletes the images that the cluster keeps, for `cluster get` and `cluster delete`.
+//! Finds and deletes container images in the cluster's registry, for `cluster get` and
+//! `cluster delete`.
 
 use api::ExitClass;
 use api::protocol::command::Expected;
@@ -9,7 +10,7 @@ use coordinator_core::kinds::image::{Edit, Image, RepositorySpec};
 
 use crate::error::{CliError, Result};
 
-/// The repository that a name or an id means, and the tag or digest in the name.
+/// Returns the repository that a name or id refers to, and the tag or digest if the name has one.
 pub async fn find(client: &ClusterClient, name: &str) -> Result<(RecordOf<Image>, Option<String>)> {
     let read = Reference::parse(name).map_err(CliError::usage)?;
     let mut all = client.all::<Image>().await?;
@@ -18,6 +19,7 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<(RecordOf<Image>
             && !it.status.hosts.iter().any(|host| read.host.as_ref() == Some(host))
     };
     all.retain(|it| [&it.spec.repository, &it.id].contains(&&read.repository) && !is_elsewhere(it));
+
     match (all.pop(), all.is_empty()) {
         (Some(found), true) => Ok((found, read.digest.or(read.tag))),
         (Some(_), false) => {
@@ -32,12 +34,14 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<(RecordOf<Image>
     }
 }
 
-/// Deletes a tag or one image of a repository, or else all of it. Returns the id of its record.
+/// Deletes the tag or image that `name` selects, or else the whole repository. Returns the
+/// repository's record id.
 pub async fn delete(client: &ClusterClient, name: &str) -> Result<String> {
     let (found, version) = find(client, name).await?;
     let (project, repository) = (found.project().to_owned(), found.spec.repository);
     let id = coordinator_core::kinds::image::record_name(&project, &repository)
         .map_err(CliError::usage)?;
+
     let client = client.as_caller(api::caller::Caller { project, ..client.caller().clone() });
     match version {
         Some(version) => {

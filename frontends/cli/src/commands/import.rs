@@ -1,4 +1,4 @@
-//! `cluster import`: makes a model of the cluster from one of other software.
+//! `cluster import` converts a Hugging Face or GGUF model, and registers it in the cluster.
 
 pub mod published;
 mod staging;
@@ -27,10 +27,10 @@ use crate::output;
 use crate::reader::Reader;
 use staging::Staging;
 
-/// The tag of a version that says which commit of the hub it has.
+/// The model version tag that records which hub commit was imported.
 const SOURCE_TAG: &str = "imported-from";
 
-/// `cluster import PATH`.
+/// Runs `cluster import PATH`.
 pub async fn import(global: &Global, args: &Import) -> Result<()> {
     let new_dir = dir_without_cluster(global);
     let found = new_dir.is_none().then(|| Access::find(global)).transpose()?;
@@ -46,6 +46,7 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
             (args.name.clone().map_or_else(|| name_after(&stem), Ok)?, args.path.clone(), None)
         }
     };
+
     let format = args.weights.map(|weights| match weights {
         Weights::F32 => Format::F32,
         Weights::Bf16 => Format::Bf16,
@@ -59,35 +60,40 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
         None => Staging::new(Path::new(".")).or_internal("cannot write to the current folder")?,
     };
     let formats = conversion.run(&path, folder.path())?;
-    // That a new cluster is stopped has been said.
+
+    // Suppress the notice that the cluster is stopped, because `create_cluster` already explains
+    // that.
     let quiet = Global { json: global.json || new_dir.is_some(), ..global.clone() };
     if let Some(dir) = new_dir {
         create_cluster(global, dir).await?;
     }
+
     let (access, section) = found.map_or_else(|| Access::find(global), Ok)?;
     let cluster = Reader::open(&quiet, &access).await?;
     let files = store(&cluster, &section, &name, folder.path()).await?;
     let size = output::bytes(files.fact.bytes);
     let record = register(&cluster, &section, name, (files, folder.path()), &conversion).await?;
+
     let (id, formats) = (&record.id, names(&formats));
     let text = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::result(global, &super::versions::document(&record, None), &text);
     Ok(())
 }
 
-/// The cluster's folder, if the command line means one in which none has ever run.
+/// Returns the cluster folder that the command line refers to, if no cluster has ever run there.
 fn dir_without_cluster(global: &Global) -> Option<PathBuf> {
     let dir = cluster_dir(global);
     let login = login_folder().filter(|_| global.dir.is_none()).map(|it| it.join(LOGIN_FILE));
     let mut traces =
         [CLIENT_FILE, LOGIN_FILE, "raft"].map(|it| dir.join(it)).into_iter().chain(login);
+
     // A key or a project belongs to a cluster that exists somewhere.
     let has_key = std::env::var_os(KEY_VARIABLE).is_some_and(|key| !key.is_empty());
     let is_named = global.config.is_some() || global.project.is_some() || has_key;
     (!is_named && !traces.any(|path| path.exists())).then_some(dir)
 }
 
-/// Makes a folder that of a stopped cluster, which can hold models.
+/// Initializes a stopped cluster in `dir`, so that it can hold models.
 async fn create_cluster(global: &Global, dir: PathBuf) -> Result<()> {
     eprintln!(
         "creating a cluster in `{}` for the model, with one coordinator and a folder as its store; `cluster up` starts it",
@@ -99,17 +105,18 @@ async fn create_cluster(global: &Global, dir: PathBuf) -> Result<()> {
     embedded.stop().await
 }
 
-/// How a model is converted.
+/// The options for converting a model.
 #[derive(Default)]
 struct Conversion {
-    /// The type of its matrices; absent: their own.
+    /// The format for the weight matrices, or `None` to keep their original types.
     format: Option<Format>,
     ignores_generation_config: bool,
     source: Option<Source>,
 }
 
 impl Conversion {
-    /// Writes the two files of a model into the folder `to`. Returns the types of its matrices.
+    /// Writes the converted weights and descriptor to `output_dir`. Returns the formats of the
+    /// weight matrices.
     fn run(&self, path: &Path, to: &Path) -> Result<Vec<Format>> {
         let mut model = import::open(path)?;
         import::check_config(&model.config).map_err(|it| CliError::from(it).with_hint(RUN_VLLM))?;
@@ -118,17 +125,20 @@ impl Conversion {
             model.ignore_generation_config();
         }
         model.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
+
         let (weights, bar) = (to.join(MODEL_WEIGHTS), output::progress_bar("converting"));
         bar.set_length(model.bytes());
         let unwritable = format!("cannot write to `{}`", to.display());
         let file = File::create(&weights).or_internal(&unwritable)?;
         let converted = algorithms::convert(model, &mut bar.wrap_write(&file));
         bar.finish_and_clear();
+
         let descriptor = algorithms::ModelDescriptor { source: self.source.clone(), ..converted? };
         let json =
             serde_json::to_vec_pretty(&descriptor).or_internal("cannot describe the model")?;
         let written = std::fs::write(to.join(MODEL_DESCRIPTOR), json);
         written.and_then(|()| file.sync_all()).or_internal(&unwritable)?;
+
         let formats = WeightFile::open(&weights)?.formats();
         if self.format.is_some_and(Format::is_quantised)
             && !formats.iter().all(|it| it.is_quantised())
@@ -140,7 +150,8 @@ impl Conversion {
         Ok(formats)
     }
 
-    /// The value of [`SOURCE_TAG`]. Only a model that was imported as it is has just its address there.
+    /// Returns the value for [`SOURCE_TAG`]: the hub URI, followed by any options that changed the
+    /// model.
     fn tag(&self) -> Option<String> {
         let address = Address::from(self.source.as_ref()?);
         let format = self.format.map(|format| format!(" as {format}")).unwrap_or_default();
@@ -163,6 +174,7 @@ pub(super) async fn store(
     let (weights, gone) = (folder.join(MODEL_WEIGHTS), "the converted model is gone");
     let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(gone)?;
     let algorithm = serve::read_descriptor(&json)?.algorithm;
+
     let bar = output::progress_bar("copying to the store");
     bar.set_length(weights.metadata().or_internal(gone)?.len());
     let rights = client.whoami().await?;
@@ -175,7 +187,8 @@ pub(super) async fn store(
     Ok(Files { algorithm, fact: fact? })
 }
 
-/// Copies the files of a program to the store. Within a project, the same files get the same key.
+/// Copies the files of a model that a program serves to the store. Within a project, identical
+/// files get the same key.
 pub(super) async fn store_files(
     client: &ClusterClient,
     section: &StoreSection,
@@ -184,13 +197,14 @@ pub(super) async fn store_files(
     let mut tree = Tree::of_folder(folder)?;
     tree.identify(folder, "").await?;
     let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
+
     let rights = client.whoami().await?;
     let key = keys::imported_content(&rights.store_prefix, &rights.cluster_tag, &sha256);
     let fact = store::import_model(&store, folder, key).await?;
     Ok(ModelFact { sha256, ..fact })
 }
 
-/// Makes a version of the files that were copied to the store from a folder.
+/// Registers a model version for files that were uploaded from `folder`.
 pub(super) async fn register_copy(
     client: &ClusterClient,
     section: &StoreSection,
@@ -219,9 +233,9 @@ async fn register(
     Ok(client.record::<Model>(&record.id).await?)
 }
 
-/// An empty folder for the files of a model on their way to the store.
+/// Creates an empty folder in which a model's files are prepared for upload.
 pub(super) fn staging(global: &Global, access: &Access) -> Result<Staging> {
-    // Beside the store if that is on this machine, because the folder for temporary files may be small.
+    // Prefer the folder of a local cluster, because the system's temporary folder may be small.
     let place = match access.is_here() {
         true => cluster_dir(global),
         false => std::env::temp_dir(),
@@ -229,13 +243,14 @@ pub(super) fn staging(global: &Global, access: &Access) -> Result<Staging> {
     Staging::new(&place).or_internal(format!("cannot write to `{}`", place.display()))
 }
 
-/// The name of a folder, or that of a file without its ending.
+/// Returns a folder's name, or a file's name without its extension.
 fn stem_of(path: &Path) -> Result<String> {
     let absolute = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()));
     let page = path.to_str().and_then(|it| it.strip_prefix("https://huggingface.co/"));
     let repository = Vec::from_iter(page.unwrap_or("ORG/NAME").split(['/', '?']).take(2)).join("/");
     let hint = format!("a model of the Hugging Face hub is hf://{repository}");
     let absolute = absolute.map_err(|it| it.with_hint(hint))?;
+
     // The hub's cache has `models--ORG--NAME/snapshots/COMMIT`, whose files are links to `blobs/HASH`.
     let cached = absolute.ancestors().nth(2).and_then(|it| it.file_name()?.to_str());
     let stem = match (cached.filter(|it| it.starts_with("models--")), absolute.is_dir()) {

@@ -11,10 +11,10 @@ use crate::args::{Global, JobFile};
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// Data up to this size are checked before a job is submitted. This takes well under a second.
+/// Data up to this size is checked before a job is submitted, which takes well under a second.
 pub(super) const CHECKED_BYTES_MAX: u64 = 64 << 20;
 
-/// Reads and checks a job file. Also checks the data if they are small.
+/// Reads and checks a job file. Also checks the data if it is small.
 pub async fn load_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
     let spec = read_job(global, file).await?;
     data::read(&spec, Some(CHECKED_BYTES_MAX))?;
@@ -33,8 +33,9 @@ pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
         return Err(CliError::usage(format!("`{path}` is a program, not a job file"))
             .with_hint(format!("`cluster run -- {runner} {path}` runs it")));
     }
+
     let mut spec = check(resolve_job(global, file).await?)?;
-    spec.origin.git = worker::git_state(&Path::new(".").join(folder_of(file))).await;
+    spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
 }
 
@@ -42,26 +43,29 @@ fn folder_of(file: &JobFile) -> &Path {
     file.path.parent().unwrap_or(Path::new(""))
 }
 
-/// Divides a job among its ranks, and checks that its data exist.
+/// Decides how the job is split across its ranks, and checks that its local data exists.
 pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
     if let Some(assumed) = job::settle(&mut spec)? {
         eprintln!("note: {assumed}");
     }
+
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
-        // If a pack has a recipe beside it, it is created if it is missing. If it is out of date,
-        // this is an error.
+        // A token file with a recipe next to it is built if it is missing, and rejected if it is
+        // out of date.
         if ::data::ensure_recipe(path, &mut pack_progress())? || path.exists() {
             continue;
         }
+
         let text = format!("channels.{name}.uri: `{}` does not exist", path.display());
         let hint = "relative paths start in the folder of the job file";
         return Err(CliError::usage(text).with_hint(hint));
     }
+
     Ok(spec)
 }
 
-/// A job file with all defaults, and with the sizes of the model from which it starts.
+/// Loads a job file, and fills in its defaults and the dimensions of its base model.
 pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
     let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::unreadable)?;
     crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
@@ -69,7 +73,8 @@ pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
     Ok(spec)
 }
 
-/// Adds the defaults. `folder`: where the path of its model starts; absent: that model was found before.
+/// Fills in a job's defaults. The base model's path is relative to `folder`; pass `None` if that
+/// model is already resolved.
 pub(super) async fn resolve(
     global: &Global,
     spec: &mut JobSpec,
@@ -83,7 +88,8 @@ pub(super) async fn resolve(
     Ok(job::resolve(spec, base)?)
 }
 
-/// Shows a progress bar while a pack is created. It stays hidden if there is no terminal.
+/// Returns a callback that shows a progress bar while text is packed into tokens. The bar stays
+/// hidden without a terminal.
 pub fn pack_progress() -> impl FnMut(u64, u64) {
     let bar = output::progress_bar("packing");
     move |done, total| {

@@ -1,4 +1,5 @@
-//! Commands for everything that runs on a cluster: `jobs`, `job` and `follow`. Also `status`, for the cluster itself.
+//! `cluster jobs`, `job` and `follow`, which inspect workloads (jobs, commands and endpoint
+//! replicas), and `cluster status`, which inspects the cluster itself.
 
 pub(super) mod list;
 
@@ -23,8 +24,8 @@ use crate::follow::{first_failure, follow, outcome, sentence};
 use crate::output;
 use crate::reader::Reader;
 
-/// Finds a job, an endpoint or a command by its name or id. Prefers one that is `wanted`, then a
-/// job, then an endpoint.
+/// Finds a job, an endpoint or a command by name or id. Among several matches, prefers one that
+/// satisfies `prefer`, then a job, then an endpoint.
 pub(super) async fn find(
     client: &ClusterClient,
     name: &str,
@@ -37,11 +38,13 @@ pub(super) async fn find(
     read(&found).or_internal(format!("cannot read the record of `{name}`"))
 }
 
-/// An endpoint often has the name of the job that has trained its model. Says how `cluster VERB` shows that job.
+/// An endpoint often shares its name with the job that trained its model. If `name` resolved to the
+/// endpoint, prints how to select the job instead.
 pub(super) async fn tell_hidden(client: &ClusterClient, verb: &str, name: &str, shown: &Spec) {
     if name.starts_with('@') || !matches!(shown, Spec::Replicas(_)) {
         return;
     }
+
     if let Ok(other) = named::find(client, &[KIND_JOB, KIND_COMMAND], name, |_| true).await {
         let id = other.envelope.id;
         eprintln!(
@@ -50,13 +53,13 @@ pub(super) async fn tell_hidden(client: &ClusterClient, verb: &str, name: &str, 
     }
 }
 
-/// `cluster job NAME`.
+/// Runs `cluster job NAME`.
 pub async fn show(global: &Global, name: &str) -> Result<()> {
     let client = Reader::find(global).await?;
     let mut job = match find(&client, name, |_| true).await {
         Err(missing) if missing.class() == ExitClass::NotFound => match client.run(name).await {
             Ok(run) if run.workload.is_none() => return runs::show(global, &client, &run).await,
-            // A program has given it this name.
+            // The workload's program has renamed its run to `name`.
             Ok(run) => find(&client, &format!("@{}", run.id), |_| true).await?,
             Err(ClientError::NotFound(_)) => return Err(missing),
             Err(error) => return Err(error.into()),
@@ -65,6 +68,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     };
     tell_hidden(&client, "job", name, &job.spec).await;
     count_waiting(&mut job.status, output::now_ms());
+
     let (kind, id) = (job.spec.kind(), job.id.as_str());
     let waits = match job.status.phase {
         Phase::Queued => client.waits().await.unwrap_or_default(),
@@ -73,6 +77,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     let (status, algorithm) = (&job.status, library::algorithm(&job.spec));
     // Only ranks report their steps.
     let has_steps = matches!(job.spec, Spec::Job(_)) || status.goodput.steps > 0;
+
     if global.json {
         let mut document = json!({
             "id": job.id,
@@ -90,6 +95,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         output::json(&retired::workload(&document));
         return Ok(());
     }
+
     let runs = match &job.spec {
         Spec::Job(job) => ("algorithm", job.algorithm.clone()),
         Spec::Replicas(replicas) => ("serves", replicas.model.to_string()),
@@ -113,6 +119,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     if !status.tracking.is_empty() {
         facts.extend(runs::facts(&client, &client.run(&format!("@{}", job.id)).await?).await?);
     }
+
     if let (Some(begin), Some(end)) = (status.started_ms, status.ended_ms) {
         let took = Duration::from_millis(end.saturating_sub(begin));
         facts.push(("took", output::span(took)));
@@ -126,6 +133,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         let size = output::bytes(checkpoint.bytes);
         facts.push(("checkpoint", format!("step {} ({size})", checkpoint.step.0)));
     }
+
     if let outputs @ [_, ..] = job.spec.outputs() {
         facts.extend(outputs.iter().map(|output| ("output", output.uri.clone())));
         let published = match &status.published {
@@ -136,6 +144,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         };
         facts.push(("published", published));
     }
+
     if let Some(failure) = &status.first_cause {
         let (generation, ago) = (failure.generation.0, output::ago(failure.time_ms));
         let text = format!("{}, {ago} in generation {generation}", first_failure(failure));
@@ -144,11 +153,13 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     if let Some(fingerprint) = &status.fingerprint {
         facts.push(("fingerprint", fingerprint.clone()));
     }
+
     let mut metrics = workload::metrics(status);
     metrics.extend(status.tracking.metrics.iter().map(|(name, it)| (name.clone(), it.value.0)));
     for (metric, value) in &metrics {
         facts.push((metric, output::metric(*value)));
     }
+
     if let Some(repeated) = job.spec.origin().and_then(|origin| origin.repeats.as_ref()) {
         facts.push(("repeats", repeated.run.clone()));
         let changes = status.provenance.changes_since(repeated, &status.tracking.datasets);
@@ -158,6 +169,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     facts.extend(
         status.rules.iter().map(|it| ("rule", format!("{} ({}): {}", it.rule, it.state, it.text))),
     );
+
     if let Some(model) = &status.model {
         let version = status.model_version.map(|version| format!("{}:{version}, ", job.name));
         facts.push(("model", format!("{}{}", version.unwrap_or_default(), model.key)));
@@ -171,6 +183,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
             facts.push(("trained on", text));
         }
     }
+
     runs::print_pairs(facts);
     if let Spec::Job(spec) = &job.spec {
         output::line("");
@@ -183,6 +196,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         output::line("");
         status.data.iter().for_each(|report| output::line(&report.to_string()));
     }
+
     let waiting = Goodput { queued_ms: status.goodput.queued_ms, ..Goodput::default() };
     show_goodput(if has_steps { &status.goodput } else { &waiting });
     cost::show(status);
@@ -190,7 +204,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// "3, 2 of them without restarting the surviving ranks".
+/// Formats the restart count, such as "3, 2 of them without restarting the surviving ranks".
 pub fn restarts(status: &JobStatus) -> String {
     match (status.restarts, status.regroups) {
         (restarts, 0) => restarts.to_string(),
@@ -214,10 +228,12 @@ pub fn show_goodput(book: &Goodput) {
     if fraction.is_none() && book.queued_ms == 0 {
         return;
     }
+
     output::line("");
     let queued = book.queued_ms as f64 / 1e3;
     let queued = format!("  {:<18} {queued:>10.1} s, without ranks", "in the queue");
     let Some(fraction) = fraction else { return output::line(&queued) };
+
     output::line(&format!(
         "goodput              {:.1} % of {} rank-seconds; {} steps, {} of them computed again",
         fraction * 100.0,
@@ -237,6 +253,7 @@ fn show_history(history: &[Moment]) {
     if history.is_empty() {
         return;
     }
+
     output::line("");
     let rows = history.iter().map(|moment| {
         let generation = moment.generation.0.to_string();
@@ -246,7 +263,7 @@ fn show_history(history: &[Moment]) {
     output::table(&["when", "state", "generation", "reason"], rows.collect(), "");
 }
 
-/// `cluster follow NAME`.
+/// Runs `cluster follow NAME`.
 pub async fn watch(global: &Global, name: &str) -> Result<()> {
     let client = connect(global).await?;
     if super::transform::find(&client, name).await?.is_some() {
@@ -258,7 +275,8 @@ pub async fn watch(global: &Global, name: &str) -> Result<()> {
     if super::optimize::is_meant(&client, name).await? {
         return super::optimize::watch(global, &client, name).await;
     }
-    // The endpoint of a job's model has the job's name, and never ends.
+
+    // Prefer an unfinished job: the endpoint for its model can have the same name, and never ends.
     let will_end = |one: &Workload<Spec>| {
         !matches!(one.spec, Spec::Replicas(_)) && !one.status.phase.is_terminal()
     };
@@ -276,6 +294,7 @@ pub async fn watch(global: &Global, name: &str) -> Result<()> {
                 let target = crate::plot::Target::of(None)?;
                 return super::recommend::watch(global, &client, id, &target).await;
             }
+
             let ended = crate::follow::record(&client, kind, id, global.json).await?;
             crate::follow::outcome_of(&ended)?;
             if !global.json {
@@ -286,6 +305,7 @@ pub async fn watch(global: &Global, name: &str) -> Result<()> {
         }
         status => status?,
     };
+
     outcome(name, &status)?;
     if !global.json {
         output::line(&format!("job `{name}` {}", sentence(status.phase, &status.reason)));
@@ -293,13 +313,14 @@ pub async fn watch(global: &Global, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// `cluster status`.
+/// Runs `cluster status`.
 pub async fn status(global: &Global) -> Result<()> {
     let status = connect(global).await?.status().await?;
     if global.json {
         let mut document = json!(status);
         document["has_majority"] = status.has_majority().into();
-        // Fields of the release ffd6ef9. `node` is a coordinator that has answered.
+        // These fields keep the output compatible with release ffd6ef9. `node` is a coordinator
+        // that responded.
         let up = status.coordinators.iter().find(|one| one.state != CoordinatorState::Down);
         document["node"] = json!(status.leader.or(up.map(|one| one.node)));
         document["members"] = document["coordinators"].clone();
@@ -307,6 +328,7 @@ pub async fn status(global: &Global) -> Result<()> {
         output::json(&document);
         return Ok(());
     }
+
     let row = |one: &CoordinatorView| {
         vec![one.node.to_string(), one.address.clone(), one.state.to_string()]
     };

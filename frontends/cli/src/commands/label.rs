@@ -1,4 +1,5 @@
-//! `cluster label`: people, and perhaps a model, label texts, images or videos.
+//! `cluster label` runs a labeling job, in which people label text, images or videos, optionally
+//! helped by a model.
 
 use api::protocol::command::Expected;
 use api::records::{KIND_WORKLOAD, Phase, Record, Reference};
@@ -29,19 +30,20 @@ const TASKS: &[&str] =
 /// Arguments of `cluster label`.
 #[derive(Debug, Args)]
 pub struct Label {
-    /// A folder, a manifest, or a .txt file with one text in each line, as a path or as s3://bucket/key.
+    /// A folder, a manifest, or a .txt file with one item per line, as a path or as
+    /// s3://bucket/key.
     #[arg(required_unless_present = "link", requires_all = ["task", "output"])]
     data: Option<String>,
-    /// What people do with each item.
+    /// The kind of labeling task.
     #[arg(long, value_parser = one_of::<TaskType>(TASKS))]
     task: Option<TaskType>,
-    /// The names of the classes, with commas between them.
+    /// The class names, separated by commas.
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     classes: Vec<String>,
-    /// The name of one class, which may contain commas. Repeat it, in the place of --classes.
+    /// The name of one class, which may contain commas. Repeat it instead of using --classes.
     #[arg(long, value_name = "NAME", conflicts_with = "classes")]
     class: Vec<String>,
-    /// The folder that gets NAME/manifests/output/output.manifest.
+    /// The folder to write NAME/manifests/output/output.manifest to.
     #[arg(long, value_name = "URI")]
     output: Option<String>,
     /// The name of the job [default: `labels` and a random number].
@@ -56,28 +58,29 @@ pub struct Label {
     /// Number of people who label each item.
     #[arg(long, value_name = "N", default_value_t = 1)]
     people: u32,
-    /// Train a model on the labels so far, and let it label the items of which it is sure.
+    /// Train a model on the labels so far, and let it label the items that it is confident about.
     #[arg(long)]
     active: bool,
     /// The share of the model's labels that must be right [default: 0.95].
     #[arg(long, value_name = "SHARE", requires = "active")]
     accuracy: Option<f64>,
-    /// End when people have labelled so many items.
+    /// Stop once people have labelled this many items.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_items: Option<u64>,
-    /// Processors of the editor and the model.
+    /// CPUs for the editor and the model.
     #[arg(long)]
     cpus: Option<f64>,
-    /// Their memory, such as 2GiB.
+    /// Memory for the editor and the model, such as 2GiB.
     #[arg(long)]
     memory: Option<ByteSize>,
     /// Give the job a tag.
     #[arg(long, value_name = "KEY=VALUE")]
     tag: Vec<String>,
-    /// Print its name and return at once.
+    /// Print the job's name and return at once.
     #[arg(long, short)]
     detach: bool,
-    /// Start no job, but print a link that opens the editor of this one, and nothing else of the cluster.
+    /// Instead of starting a job, print a link that gives access to this job's editor and nothing
+    /// else.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["data", "task", "output"])]
     link: Option<String>,
     /// The person who labels with the link [default: $USER].
@@ -108,7 +111,7 @@ impl Label {
         Ok(spec)
     }
 
-    /// The person, and the link with which they open the editor of a job.
+    /// Returns the labeler's name, and their link to the editor of the job `name`.
     async fn link_to(
         &self,
         name: &str,
@@ -117,9 +120,11 @@ impl Label {
     ) -> Result<(String, String)> {
         let missing = format!("{}: see http.listen in cluster.toml", http::NO_HTTP);
         let url = http::url(access, client).await?.ok_or(CliError::usage(missing))?;
+
         let person = self.person.clone().or_else(|| std::env::var("USER").ok());
         let person = person.filter(|it| !it.trim().is_empty());
         let person = person.ok_or(CliError::usage("say who labels, with --person NAME"))?;
+
         let valid_ms = u64::try_from(self.valid.0.as_millis()).unwrap_or(u64::MAX);
         let until_ms = api::now_ms().saturating_add(valid_ms);
         let guest = api::caller::Caller { user: person.clone(), ..client.caller().clone() };
@@ -129,7 +134,7 @@ impl Label {
     }
 }
 
-/// `cluster label`.
+/// Runs `cluster label`.
 pub async fn label(global: &Global, args: &Label) -> Result<()> {
     let name = args.name.clone().map_or_else(|| super::named::after("labels", "labels"), Ok)?;
     let spec = args.link.is_none().then(|| args.spec(&name)).transpose()?;
@@ -140,6 +145,7 @@ pub async fn label(global: &Global, args: &Label) -> Result<()> {
         output::result(global, &json!({ "name": job.id, "person": person, "link": link }), &link);
         return Ok(());
     };
+
     let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
     let job = client.apply::<Labeling>(name, &spec, tags, Expected::Absent).await?;
     let name = &job.id;
@@ -150,6 +156,7 @@ pub async fn label(global: &Global, args: &Label) -> Result<()> {
         output::result(global, &job, &text);
         return Ok(());
     }
+
     let invite = async {
         let is_open = |job: &Job| job.status.has_editor && job.status.phase == Phase::Running;
         let opened = client.wait_until(KIND_LABELING, name, is_open).await;
@@ -164,31 +171,34 @@ pub async fn label(global: &Global, args: &Label) -> Result<()> {
         }
         std::future::pending::<Result<()>>().await
     };
+
     tokio::select! {
         result = watch(global, &client, name) => result,
         result = invite => result,
     }
 }
 
-/// Shows the progress of a job and its result. It continues after Ctrl-C.
+/// Shows a job's progress and result. Ctrl-C stops watching, but the job keeps running.
 pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
     let ended =
         follow::or_leave(client, KIND_LABELING, name, global.json, "shows its progress").await?;
     let job: Job = ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     let hint = format!("`cluster resume {name}` continues with the answers so far");
     follow::outcome_of(&ended).map_err(|error| error.with_hint(hint))?;
+
     let (reason, to) = (&job.status.reason, job.spec.manifest(&job.name));
     let to = output::cell(to.strip_prefix("file://").unwrap_or(&to));
     output::result(global, &job, &format!("labeling job `{name}` {reason}: {to}"));
     Ok(())
 }
 
-/// The job with this name, unless a later job or command has taken the name.
+/// Returns the labeling job with this name, unless a newer job or command has taken the name.
 pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<Job>> {
     let job = match client.record::<Labeling>(name).await {
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => return Ok(None),
         found => found?,
     };
+
     let newest = super::named::if_any(client.workload(KIND_WORKLOAD, name).await)?;
     let is_own = |parent: Reference| parent.kind == KIND_LABELING;
     Ok(newest.is_none_or(|it| it.parent.is_some_and(is_own)).then_some(job))
@@ -206,13 +216,15 @@ pub async fn resume(
         let text = format!("labeling job `{id}` has nothing to continue ({})", status.phase);
         return Err(CliError::new(ExitClass::Conflict, text));
     }
-    // A job that has ended between its commands goes on by this alone.
+
+    // If the job ended between two of its commands, applying its spec again is enough to resume it.
     let now = client.apply::<Labeling>(name, &spec, Default::default(), Expected::Any).await?;
     if let Some(command) = now.status.command.filter(|_| now.status.ended_ms.is_some()) {
         client.resume(format!("@{command}"), None).await?;
         let is_open = move |now: &Job| now.status.ended_ms != status.ended_ms;
         client.wait_until(KIND_LABELING, &id, is_open).await?;
     }
+
     if follows {
         return watch(global, client, &id).await;
     }

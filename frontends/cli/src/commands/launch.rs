@@ -22,9 +22,10 @@ const SLURM: &str = include_str!("../../examples/launch/slurm.sh");
 const SSH: &str = include_str!("../../examples/launch/ssh.sh");
 const K8S: &str = include_str!("../../examples/launch/helm/templates/cluster.yaml");
 const UNIT: &str = include_str!("../../examples/launch/systemd/cohort@.service");
-/// The line with which `ssh.sh` reads the unit in a checkout.
+/// The line of `ssh.sh` that reads the systemd unit from a checkout. The written script inlines the
+/// unit instead.
 const READS_UNIT: &str = r#"cat "$(dirname "$0")/systemd/cohort@.service""#;
-/// SHA-256 of the scripts that earlier releases wrote.
+/// SHA-256 digests of the scripts that earlier releases wrote, which are safe to overwrite.
 const RELEASED: [&str; 6] = [
     "1286e895b969fbcec49cf9aa833e8162c6d64d12426ee4f19e1e7b58ec6e156a",
     "4a94067b49aab9114b300da15fab2d90d4882e025c43b7cd67180b01d523af74",
@@ -33,10 +34,10 @@ const RELEASED: [&str; 6] = [
     "8f0c0f712be853e16929334d68155d4a47d80c4c6263aeab9254bd315ab4ad2d",
     "efed664dcbe78704c362be6521e20d30710f5fae3e3efa58c648d823f0154583",
 ];
-/// Forwards a port of this machine to the cluster.
+/// The command that forwards local ports to the cluster.
 const K8S_CLIENT: &str = "kubectl port-forward service/cohort 7070 7080";
 
-/// Writes the file and, with `--apply`, carries it out.
+/// Writes the launch script or manifests and, with `--apply`, runs them.
 pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     check_store(&args.place)?;
     let (name, (text, client)) = match &args.place {
@@ -46,12 +47,14 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
         }
         place @ LaunchPlace::K8s { .. } => ("k8s.yaml", manifests(place)?),
     };
+
     let file = args.output.clone().unwrap_or_else(|| name.into());
     let command = command(&args.place, &file);
     write(&file, &text)?;
     if let Some((path, client)) = client {
         write_private(&path, client.as_bytes())?;
     }
+
     if args.apply {
         return apply(&command);
     }
@@ -61,7 +64,7 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a store address that the hosts cannot share.
+/// Rejects a store URI that the hosts cannot share.
 fn check_store(place: &LaunchPlace) -> Result<()> {
     let store = match place {
         LaunchPlace::Slurm { store: None, .. } => return Ok(()),
@@ -70,7 +73,7 @@ fn check_store(place: &LaunchPlace) -> Result<()> {
         | LaunchPlace::K8s { store, .. } => store,
     };
 
-    // Pods share no folder.
+    // Kubernetes pods have no shared folder.
     let is_shared_folder =
         !matches!(place, LaunchPlace::K8s { .. }) && store.starts_with("file:///");
     if !(is_shared_folder || is_object(store)) || store.contains(char::is_control) {
@@ -81,14 +84,15 @@ fn check_store(place: &LaunchPlace) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to overwrite a file that the user may have changed.
+/// Writes the launch file, but refuses to overwrite one that the user may have changed.
 fn write(file: &Path, text: &str) -> Result<()> {
     let is_released = |found: &str| RELEASED.contains(&&*api::hex(Sha256::digest(found)));
     if fs::read_to_string(file).is_ok_and(|found| found != text && !is_released(&found)) {
         let error = format!("`{}` exists and is different", file.display());
         return Err(CliError::usage(error).with_hint("delete it, or choose another with --output"));
     }
-    // The manifests contain the cluster's token.
+
+    // Keep the file private, because the manifests contain the cluster's token.
     write_private(file, text.as_bytes())?;
     let executable = fs::Permissions::from_mode(0o700);
     match text.starts_with("#!") {
@@ -97,7 +101,7 @@ fn write(file: &Path, text: &str) -> Result<()> {
     }
 }
 
-/// The command that runs the file.
+/// Returns the command line that runs the launch file.
 fn command(place: &LaunchPlace, file: &Path) -> Vec<String> {
     let file = Path::new(".").join(file).to_string_lossy().into_owned();
     match place {
@@ -117,17 +121,18 @@ fn command(place: &LaunchPlace, file: &Path) -> Vec<String> {
     }
 }
 
-/// A command as it is typed in a shell.
+/// Formats a command line with shell quoting.
 fn quoted(command: &[String]) -> Result<String> {
     shlex::try_join(command.iter().map(String::as_str)).or_usage("cannot show the command")
 }
 
 fn apply(command: &[String]) -> Result<()> {
     let (program, arguments) = (&command[0], &command[1..]);
-    // The scripts call `cluster`, which the user may have started by its path.
+    // Add this binary's folder to PATH, because the scripts call `cluster` by name.
     let (path, own) = (std::env::var_os("PATH").unwrap_or_default(), own_program()?);
     let folders = std::env::split_paths(&path).chain(own.parent().map(Path::to_owned));
     let path = std::env::join_paths(folders).unwrap_or(path.clone());
+
     let status = Command::new(program).args(arguments).env("PATH", path).status();
     let status = status.or_usage(program.clone())?;
     match status.success() {
@@ -136,24 +141,27 @@ fn apply(command: &[String]) -> Result<()> {
     }
 }
 
-/// The manifests with new certificates, or with those that an earlier call has created. Also the settings of this
-/// machine, and their path.
+/// Renders the Kubernetes manifests, creating certificates unless an earlier call already did. Also
+/// returns the path and content of a client cluster.toml for this machine.
 fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)> {
     let LaunchPlace::K8s { store, image, workers, gpus } = place else {
         return Ok((K8S.to_owned(), None));
     };
+
     let folder = std::path::absolute(Path::new(DIR_DEFAULT).join("k8s"));
     let folder = folder.or_usage("cannot find the current folder")?;
     make_private_folder(&folder)?;
     let tls = Authority::open(&folder)?.issue("host", &["127.0.0.1".to_owned()])?;
     let token_file = folder.join("token");
     ensure_token(&token_file)?;
+
     let mut client = ClusterConfig { tls: tls.clone(), ..ClusterConfig::default() };
     client.cluster.id = "k8s".into();
     client.cluster.token_file = token_file.clone();
     client.store.uri.clone_from(store);
     let client = toml::to_string(&client).or_internal("cannot write the settings")?;
     let client = format!("# Needs `{K8S_CLIENT}`.\n{client}");
+
     let read = |path: &PathBuf| {
         let text = fs::read_to_string(path).or_usage(path.display().to_string())?;
         Ok::<_, CliError>(text.trim().to_owned())
@@ -165,11 +173,12 @@ fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)>
     Ok((render(K8S, &values)?, Some((folder.join("cluster.toml"), client))))
 }
 
-/// Fills in the template of the chart as Helm does, so that users need no Helm. A condition holds if it is one of
-/// `values`. A test compares the results.
+/// Renders the chart's template as Helm would, so that users do not need Helm. An `if` condition is
+/// true if it names a key of `values`. A test compares the result with Helm's.
 fn render(template: &str, values: &Value) -> Result<String> {
     let value = Regex::new(r"\{\{ \.Values\.(\w+)( \| trim)?( \| toJson)? \}\}");
     let value = value.or_internal("cannot read the chart")?;
+
     let (mut text, mut conditions) = (String::new(), Vec::<bool>::new());
     for line in template.lines() {
         match line.trim().strip_prefix("{{- ").and_then(|it| it.strip_suffix("}}")).map(str::trim) {

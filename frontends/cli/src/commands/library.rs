@@ -1,4 +1,5 @@
-//! Job files whose algorithm is a library. They become commands.
+//! Submits job files whose algorithm is implemented by a Python library, such as XGBoost. These
+//! jobs run as command workloads.
 
 use std::path::Path;
 
@@ -19,7 +20,7 @@ use crate::follow::outcome;
 use crate::signals::Signals;
 use crate::{context, output};
 
-/// `cluster submit`.
+/// Runs `cluster submit` for a library job.
 pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Result<()> {
     let (name, mut signals) = (spec.name.as_str(), Signals::new()?);
     let watch = async |access: Access, client: ClusterClient, signals: &mut Signals| {
@@ -29,6 +30,7 @@ pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Resul
         let status = run::follow(global, &client, &Started::of(&launched), signals, false).await?;
         Ok::<_, CliError>(Some(status.unwrap_or_else(|error| output::end_unread(&error))))
     };
+
     if args.local {
         let dir = context::local_run_folder(global, name, args.resume);
         let config = load_config(global)?;
@@ -38,11 +40,13 @@ pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Resul
         };
         return conclude(global, name, &status, Some(&dir)).await;
     }
+
     let (access, _, client) = Access::connected(global).await?;
     if args.follow {
         let Some(status) = watch(access, client, &mut signals).await? else { return Ok(()) };
         return conclude(global, name, &status, None).await;
     }
+
     let launcher = Launcher { global, access: &access, client: &client };
     if launcher.launch(spec.clone().into(), args.resume, Some(&mut signals)).await?.is_none() {
         return Ok(());
@@ -52,7 +56,7 @@ pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Resul
     Ok(())
 }
 
-/// Prints the metrics and where the model is. `dir`: the folder of a local run.
+/// Prints the metrics and the model's location. `local_dir` is the folder of a local run.
 async fn conclude(
     global: &Global,
     name: &str,
@@ -64,6 +68,7 @@ async fn conclude(
         Some(dir) => run::model_folder(dir, &fact.key).display().to_string(),
         None => format!("{name}:{}", status.model_version.unwrap_or(1)),
     });
+
     if global.json {
         let mut document = json!({
             "job": name,
@@ -91,5 +96,6 @@ async fn conclude(
             output::line(&format!("serve it with: cluster deploy {model}"));
         }
     }
+
     outcome(name, status).map_err(CliError::told_by_result)
 }

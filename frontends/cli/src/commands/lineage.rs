@@ -1,4 +1,5 @@
-//! `cluster lineage`: what something was made from, and what was made from it.
+//! `cluster lineage` prints the inputs that a model, run, endpoint or dataset came from, and the
+//! things derived from it.
 
 use std::collections::BTreeSet;
 
@@ -23,13 +24,13 @@ pub struct Show {
     /// The kind of record, if several have this name.
     #[arg(long, value_parser = named::kind_parser())]
     kind: Option<String>,
-    /// Only what it was made from.
+    /// Show only its inputs.
     #[arg(long, conflicts_with = "down")]
     up: bool,
-    /// Only what was made from it.
+    /// Show only the things derived from it.
     #[arg(long)]
     down: bool,
-    /// Follow at most so many links.
+    /// Follow at most N links.
     #[arg(long, value_name = "N", default_value_t = 20)]
     depth: u32,
 }
@@ -37,13 +38,16 @@ pub struct Show {
 pub async fn show(global: &Global, args: &Show) -> Result<()> {
     let client = Reader::find(global).await?;
     let start = node(&client, args).await?;
-    let both = [(Direction::Up, !args.down), (Direction::Down, !args.up)];
-    let directions: Vec<Direction> = both.into_iter().filter(|it| it.1).map(|it| it.0).collect();
+    let upstream = (!args.down).then_some(Direction::Up);
+    let downstream = (!args.up).then_some(Direction::Down);
+    let directions: Vec<Direction> = upstream.into_iter().chain(downstream).collect();
+
     let lineage = client.lineage(&start, &directions, args.depth).await?;
     if global.json {
         output::json(&lineage);
         return Ok(());
     }
+
     let key = start.key();
     output::line(&lineage.vertex(&key).map(described).unwrap_or_default());
     for direction in directions {
@@ -54,6 +58,7 @@ pub async fn show(global: &Global, args: &Show) -> Result<()> {
         output::line(&format!("\n{title}{end}"));
         lines.iter().for_each(|line| output::line(line));
     }
+
     if lineage.is_cut {
         output::line("\nthere is more than is shown: begin at one of these, or use --up or --down");
     }
@@ -64,20 +69,24 @@ async fn node(client: &ClusterClient, Show { name, kind, .. }: &Show) -> Result<
     if name.contains("://") {
         return Ok(Node::data(name));
     }
+
     let data = || Ok(Node::data(&std::path::absolute(name).or_usage(name)?.to_string_lossy()));
     if name.contains('/') && kind.is_none() {
         return data();
     }
-    // A job, its model and its endpoint often have one name. From the last, all of them are seen.
+
+    // A job, its model and its endpoint often share a name. Prefer the endpoint, whose lineage
+    // includes the other two.
     let mut kinds = named::kinds();
     kinds.sort_by_key(|kind| (*kind != KIND_ENDPOINT, *kind != KIND_MODEL));
     kinds.retain(|it| kind.as_ref().is_none_or(|kind| kind == it));
+
     match named::find(client, &kinds, name, |_| true).await {
         Ok(found) => Ok(Node::record(&found.kind, &found.envelope.id)),
         Err(error) if error.class() != ExitClass::NotFound => Err(error),
         Err(_) if kind.is_none() && std::path::Path::new(name).exists() => data(),
         Err(error) => {
-            // An endpoint has no record after its end, but its models remember it.
+            // A stopped endpoint has no record, but its models still link to it.
             let stopped = Node::record(KIND_ENDPOINT, name);
             match client.lineage(&stopped, &[Direction::Up], 1).await?.edges.is_empty() {
                 false => Ok(stopped),
@@ -91,7 +100,7 @@ async fn node(client: &ClusterClient, Show { name, kind, .. }: &Show) -> Result<
     }
 }
 
-/// "job digits (succeeded, of tuning search)".
+/// Formats a vertex, such as "job digits (succeeded, of tuning search)".
 fn described(vertex: &Vertex) -> String {
     let state = vertex.state.filter(|_| vertex.kind != KIND_MODEL).map(|it| it.to_string());
     let gone = if vertex.kind == KIND_ENDPOINT { "stopped" } else { "deleted" };
@@ -101,7 +110,7 @@ fn described(vertex: &Vertex) -> String {
     output::cell(&format!("{} {}{}", vertex.kind, vertex.id, notes.unwrap_or_default()))
 }
 
-/// Draws the nodes behind one. Those behind a node are drawn only once.
+/// Appends the tree of nodes reachable from `key` to `lines`. Each node is expanded only once.
 fn tree<'a>(
     lineage: &'a Lineage,
     key: &str,
@@ -119,6 +128,7 @@ fn tree<'a>(
         Some((edge, lineage.vertex(far).filter(|_| near == key)?))
     });
     let ends: Vec<_> = ends.collect();
+
     for (number, (edge, vertex)) in ends.iter().enumerate() {
         let (branch, below) =
             if number + 1 == ends.len() { ("└─", "  ") } else { ("├─", "│ ") };

@@ -1,4 +1,5 @@
-//! What all lists of records share: the options that filter, sort, page and watch them.
+//! Filtering, sorting, paging and watching for the commands that list records, such as
+//! `cluster jobs` and `cluster get`.
 
 use std::collections::BTreeMap;
 
@@ -21,33 +22,33 @@ use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// Most ids in one condition.
+/// The maximum number of ids in one query condition.
 pub const IDS_MAX: usize = 500;
 
 /// The kind and the id of a record.
 type Key = (String, String);
 
-/// The options of a list.
+/// The flags that all list commands share.
 #[derive(Debug, Args)]
 pub struct Listing {
-    /// List only those in these states, such as `running,failed`.
+    /// List only records in these states, such as `running,failed`.
     #[arg(long, value_delimiter = ',', value_parser = phase)]
     state: Vec<Phase>,
-    /// List only those with this tag. May be repeated.
+    /// List only records with this tag. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     tag: Vec<String>,
-    /// List only those that meet conditions, such as `metrics.validation:accuracy > 0.9 and hyperparameters.lr < 0.01`.
-    /// May be repeated.
+    /// List only records that meet conditions, such as `metrics.validation:accuracy > 0.9 and
+    /// hyperparameters.lr < 0.01`. May be repeated.
     #[arg(long, value_name = "CONDITIONS")]
     filter: Vec<String>,
     /// Sort by a field such as `name`, or by a metric such as `validation:accuracy`, and show it. With a `-` in front,
     /// the largest come first [default: created].
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     sort: Option<String>,
-    /// List at most so many, and print the cursor of the rest [default: all].
+    /// List at most this many, and print a cursor for the next page [default: all].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// Continue a list that --limit has ended. The other options must be the same.
+    /// Continue a list that --limit has cut short. The other options must be the same.
     #[arg(long)]
     cursor: Option<String>,
     /// After the list, print changes until Ctrl-C.
@@ -62,9 +63,10 @@ fn phase(text: &str) -> Result<Phase, String> {
 
 /// How a command prints its records.
 pub trait Layout {
-    /// What --json prints for one.
+    /// Returns the document that --json prints for one record.
     fn json(&self, entry: &Entry) -> Result<Value>;
-    /// `fields`: those that the user has asked about.
+    /// Prints the records as a table, with extra columns for the `fields` that the user sorted or
+    /// filtered by.
     async fn table(
         &self,
         client: &ClusterClient,
@@ -91,6 +93,7 @@ impl Listing {
                     .map_err(|error| CliError::usage(format!("--filter: {error}")))?,
             );
         }
+
         let sort = self.sort.as_deref().unwrap_or_default();
         let (key, descending) = sort.strip_prefix('-').map_or((sort, false), |key| (key, true));
         let columns =
@@ -100,6 +103,7 @@ impl Listing {
             true => key.to_owned(),
             false => format!("metrics.{key}"),
         };
+
         Ok(Query {
             kinds: kinds.iter().map(|kind| (*kind).to_owned()).collect(),
             filter,
@@ -107,7 +111,8 @@ impl Listing {
             descending,
             limit: self.limit,
             cursor: self.cursor.clone(),
-            // A watch may wait for the first record with a metric.
+            // With --watch, allow unknown names, because the first record with a metric may be yet
+            // to come.
             checks_names: !self.watch,
             ..Query::default()
         })
@@ -125,6 +130,7 @@ impl Listing {
             let error = CliError::new(ExitClass::Unavailable, "--watch needs a cluster that runs");
             return Err(error.with_hint("start it with `cluster up`"));
         }
+
         let mut fields: Vec<String> = Vec::new();
         let metrics =
             query.filter.iter().map(|one| &one.field).filter(|field| field.starts_with("metrics."));
@@ -133,6 +139,7 @@ impl Listing {
                 .contains(&field.as_str());
             fields.extend((!is_shown && !fields.contains(field)).then(|| field.clone()));
         }
+
         let mut printer = Printer {
             global,
             client,
@@ -141,6 +148,7 @@ impl Listing {
             fields,
             shown: self.watch.then(BTreeMap::new),
         };
+
         loop {
             let version = printer.list().await?;
             if !self.watch {
@@ -160,21 +168,24 @@ struct Printer<'a, L> {
     layout: &'a L,
     query: Query,
     fields: Vec<String>,
-    /// With --watch: what was last said about each record in the list.
+    /// With --watch, the latest summary line of each record in the list.
     shown: Option<BTreeMap<Key, String>>,
 }
 
 impl<L: Layout> Printer<'_, L> {
-    /// Returns the version of the first page. Later pages may be newer, which only repeats changes.
+    /// Prints all pages, and returns the version of the first, from which a watch can start. Later
+    /// pages may be newer, which at worst repeats some changes.
     async fn list(&mut self) -> Result<u64> {
         let (mut query, mut entries, mut first) = (self.query.clone(), Vec::new(), None);
         self.shown.iter_mut().for_each(BTreeMap::clear);
         let mut waits = None;
+
         loop {
             let page = self.client.query(&query).await?;
             let version = *first.get_or_insert(page.version);
             query.limit = query.limit.map(|limit| limit.saturating_sub(page.records.len() as u32));
             query.cursor = page.cursor;
+
             for Listed { kind, record, .. } in page.records {
                 let mut entry = Entry::new(kind, record)?;
                 let may_wait = entry.row.ended_ms.is_none();
@@ -188,9 +199,11 @@ impl<L: Layout> Printer<'_, L> {
                     false => entries.push(entry),
                 }
             }
+
             if query.cursor.is_some() && query.limit != Some(0) {
                 continue;
             }
+
             if !self.global.json {
                 self.layout.table(self.client, &entries, &self.fields).await?;
             }
@@ -205,7 +218,8 @@ impl<L: Layout> Printer<'_, L> {
         }
     }
 
-    /// Gives an entry the reason why it waits. The queue is read for the first one that may wait.
+    /// Adds the reason why an entry is waiting. The queue is fetched lazily, for the first entry
+    /// that may be waiting.
     async fn explain(&self, entry: &mut Entry, waits: &mut Option<Waits>, may_wait: bool) {
         if may_wait && waits.is_none() {
             *waits = Some(self.client.waits().await.unwrap_or_default());
@@ -236,7 +250,7 @@ impl<L: Layout> Printer<'_, L> {
         ))
     }
 
-    /// Returns if the records must be listed again.
+    /// Prints the changes since version `after`. Returns when the records must be listed again.
     async fn watch(&mut self, after: u64) -> Result<()> {
         let mut stream = match self
             .client
@@ -246,6 +260,7 @@ impl<L: Layout> Printer<'_, L> {
             Err(ClientError::Conflict(_)) => return Ok(()),
             opened => opened?,
         };
+
         while let Some(changes) = stream.next().await {
             match changes {
                 Err(ClientError::Conflict(_)) => break,
@@ -259,17 +274,21 @@ impl<L: Layout> Printer<'_, L> {
         let keys = Vec::from_iter(changes.iter().map(|it| (it.kind.clone(), it.id.clone())));
         let present = changes.into_iter().filter_map(|it| Some(((it.kind, it.id), it.record?)));
         let (mut matching, mut leaving) = (BTreeMap::from_iter(present), BTreeMap::new());
-        // A condition for one kind only keeps the list short. A command that has ended at once is still worth a line.
+
+        // Ignore kind-specific conditions, which only keep the initial list short. Even a command
+        // that ends at once should be reported.
         let filter =
             Vec::from_iter(self.query.filter.iter().filter(|it| it.kind.is_none()).cloned());
         if !filter.is_empty() {
-            // The filter sees the present state, so no older one is printed. It might be the last.
+            // The filter runs on the current state, so print that state rather than the older one
+            // in the change, which could otherwise be the record's last line.
             let mut others = Vec::from_iter(matching.into_keys());
             matching = self.read(&others, &filter).await?;
             let shown = self.shown.get_or_insert_default();
             others.retain(|key| shown.contains_key(key) && !matching.contains_key(key));
             leaving = self.read(&others, &[]).await?;
         }
+
         let mut waits = None;
         for key in keys {
             let former = self.shown.get_or_insert_default().remove(&key);
@@ -277,16 +296,19 @@ impl<L: Layout> Printer<'_, L> {
             if !stays && former.is_none() {
                 continue;
             }
+
             let Some(record) = matching.remove(&key).or_else(|| leaving.remove(&key)) else {
                 let (kind, id) = key;
                 let document = json!({ "kind": kind, "id": id, "deleted": true });
                 output::result(self.global, &document, &format!("{kind} `{id}` was deleted"));
                 continue;
             };
+
             let mut entry = Entry::new(key.0.clone(), record)?;
-            // What runs changes too often to read the queue each time.
+            // Running records change too often to fetch the queue for each change.
             let may_wait = entry.row.phase == Phase::Queued;
             self.explain(&mut entry, &mut waits, may_wait).await;
+
             let line = self.line(&entry);
             if self.global.json {
                 self.json(&entry, waits.as_ref())?;
@@ -298,7 +320,7 @@ impl<L: Layout> Printer<'_, L> {
         Ok(())
     }
 
-    /// Those of these records that meet the conditions now.
+    /// Fetches the records in `keys` that currently match `filter`.
     async fn read(
         &self,
         keys: &[Key],
@@ -318,7 +340,7 @@ impl<L: Layout> Printer<'_, L> {
     }
 }
 
-/// The heading of a field.
+/// Returns a field's column heading.
 pub fn title(field: &str) -> &str {
     field.strip_prefix("metrics.").or(field.strip_prefix("hyperparameters.")).unwrap_or(field)
 }

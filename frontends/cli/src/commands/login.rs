@@ -1,4 +1,5 @@
-//! `cluster login`, `logout` and `whoami`: the command line of a user who has a key instead of the cluster's token.
+//! `cluster login`, `logout` and `whoami`, for users who authenticate with a personal key instead
+//! of the cluster token.
 
 use std::io::{BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -22,16 +23,16 @@ use crate::{http, output};
 
 const KEY_FILE: &str = "login.key";
 const CA_FILE: &str = "login-ca.pem";
-/// More than any key has.
+/// The input limit when reading a key, which is longer than any key.
 const LINE_BYTES_MAX: u64 = 4_096;
 
-/// `cluster login`.
+/// Arguments of `cluster login`.
 #[derive(Debug, Args)]
 pub struct Login {
     /// The coordinators, as HOST:PORT.
     #[arg(required = true, value_name = "ADDRESS")]
     coordinators: Vec<Address>,
-    /// The certificate of the cluster's authority: ca.pem of `cluster certs` or `cluster up`. It is no secret.
+    /// The cluster's CA certificate: ca.pem from `cluster certs` or `cluster up`. It is not secret.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
 }
@@ -51,12 +52,13 @@ fn read_key() -> Result<String> {
         let read = terminal.write_str("key: ").and_then(|()| terminal.read_secure_line());
         return read.or_usage("cannot read the key");
     }
+
     let mut line = String::new();
     let read = std::io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line);
     read.map(|_| line).or_usage("cannot read the key from standard input")
 }
 
-/// Makes later commands use a key, if the cluster accepts it.
+/// Checks that the cluster accepts `key`, and saves it for later commands.
 pub async fn save(
     global: &Global,
     mut coordinators: Vec<Address>,
@@ -71,6 +73,7 @@ pub async fn save(
         ))
         .with_hint("ask an administrator for the cluster's ca.pem, and add --ca ca.pem"));
     }
+
     let mut tls =
         TlsSection { ca: ca.map(Path::to_owned).unwrap_or_default(), ..TlsSection::default() };
     let client = ClusterClient::connect(&coordinators, &tls, key.text()).await.map_err(
@@ -87,16 +90,20 @@ pub async fn save(
             _ => error.into(),
         },
     )?;
+
     let project = global.project.as_ref().map_or(key.caller().project, ToString::to_string);
     let rights = client.in_project(&project).whoami().await?;
     let members = client.status().await?.coordinators;
     let http = http::url_among(&coordinators, &members).unwrap_or_default();
-    // So one address is enough. Behind a forwarded port, their own addresses are of no use.
+
+    // Also save the other coordinators, so that one address is enough to log in. Skip this behind a
+    // forwarded port, where their own addresses would not work.
     let mut others = Vec::from_iter(members.iter().flat_map(|it| it.address.parse::<Address>()));
     if others.iter().any(|member| coordinators.contains(member)) {
         others.retain(|it| !coordinators.contains(it) && (ca.is_some() || is_local(it)));
         coordinators.extend(others);
     }
+
     let folder = std::path::absolute(folder(global)?).or_usage("cannot find the current folder")?;
     make_private_folder(&folder)?;
     if let Some(ca) = ca {
@@ -108,6 +115,7 @@ pub async fn save(
     let access = Access { coordinators, tls, token_file, project, http, ..Access::default() };
     let document = serde_json::to_vec_pretty(&access).or_internal("cannot describe the cluster")?;
     write_private(&folder.join(LOGIN_FILE), &document)?;
+
     if global.config.is_some() {
         eprintln!(
             "warning: commands with --config or COHORT_CONFIG use the token of that file, not this login"
@@ -122,7 +130,7 @@ fn folder(global: &Global) -> Result<PathBuf> {
     global.dir.clone().or_else(login_folder).ok_or_else(none)
 }
 
-/// Forgets the key on this machine.
+/// Deletes the saved login from this machine.
 pub fn logout(global: &Global) -> Result<()> {
     let folder = folder(global)?;
     let key = std::fs::read_to_string(folder.join(KEY_FILE)).ok();
@@ -131,6 +139,7 @@ pub fn logout(global: &Global) -> Result<()> {
             std::fs::remove_file(&path).or_usage(format!("cannot delete `{}`", path.display()))?;
         }
     }
+
     let id = key.and_then(|key| Credential::parse(key.trim())).map(|key| key.id);
     let text = match &id {
         Some(id) => format!(
@@ -142,7 +151,7 @@ pub fn logout(global: &Global) -> Result<()> {
     Ok(())
 }
 
-/// Shows who the cluster takes this command line for.
+/// Prints the identity and roles with which the cluster authenticates the caller.
 pub async fn whoami(global: &Global) -> Result<()> {
     show(global, &connect(global).await?.whoami().await?);
     Ok(())
@@ -157,10 +166,12 @@ fn show(global: &Global, rights: &Rights) {
         Proof::Job(task) => (None, format!("the credentials of `{}`", task.workload)),
         _ => (None, "the cluster's token".to_owned()),
     };
+
     let document = json!({
         "user": user, "administrator": rights.is_administrator, "roles": rights.roles, "project": project, "key": key,
         "expires_ms": rights.expires_ms,
     });
+
     let (is_administrator, roles) = (rights.is_administrator, rights.roles.clone());
     let roles = UserSpec { is_administrator, roles, ..UserSpec::default() }.summary();
     let text = format!(

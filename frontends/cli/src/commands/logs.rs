@@ -1,4 +1,4 @@
-//! `cluster logs`: prints the output of a job, an endpoint or a command, or a part of it.
+//! `cluster logs` prints or searches the output of a job, an endpoint or a command.
 
 use std::ops::RangeInclusive;
 
@@ -22,7 +22,7 @@ use crate::reader::Reader;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// `cluster logs`.
+/// Arguments of `cluster logs`.
 #[derive(Debug, Args)]
 pub struct Logs {
     /// The name or id of a job, an endpoint or a command.
@@ -33,7 +33,7 @@ pub struct Logs {
     /// Print the lines of this rank only.
     #[arg(long)]
     rank: Option<u32>,
-    /// Print the lines of the processes that were started in this generation only.
+    /// Print only the lines of processes that were started in this generation.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     generation: Option<u64>,
     /// Print only the newest N of the lines that the other options select.
@@ -57,12 +57,13 @@ pub struct Logs {
     numbers: bool,
 }
 
-/// `cluster logs NAME`.
+/// Runs `cluster logs NAME`.
 pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
     let until_ms = args.until.map(|until| until.after(args.since));
     if args.since.zip(until_ms).is_some_and(|(since, until)| since >= until) {
         return Err(CliError::usage("--since must be earlier than --until"));
     }
+
     let client = Reader::find(global).await?;
     let request = LogsRequest {
         rank: args.rank,
@@ -77,14 +78,17 @@ pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
         tail: args.tail,
         ..Default::default()
     };
+
     let sources = sources(&client, &args.name).await?;
     let workloads = || sources.iter().map(|(_, workload)| workload);
     check(args, workloads())?;
     if let Some(first) = workloads().next() {
         super::jobs::tell_hidden(&client, "logs", &args.name, &first.spec).await;
     }
+
     let mut is_empty = true;
-    // New lines of all variants are printed as they arrive. Otherwise one variant follows the other.
+    // With --follow, interleave the lines of all variants as they arrive. Otherwise print one
+    // variant after another.
     for sources in sources.chunks(if request.follow { sources.len() } else { 1 }) {
         let mut streams = StreamMap::new();
         for (index, (_, workload)) in sources.iter().enumerate() {
@@ -92,24 +96,26 @@ pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
             streams.insert(index, client.read_logs(LogsRequest { job, ..request.clone() }).await?);
         }
         while let Some((index, line)) = streams.next().await {
-            print(global, args, sources[index].0.as_deref(), &line?);
+            let (variant, _) = &sources[index];
+            print(global, args, variant.as_deref(), &line?);
             is_empty = false;
         }
     }
+
     let is_whole =
         request == LogsRequest { rank: args.rank, follow: request.follow, ..Default::default() };
     match args.rank {
         _ if !is_empty => {}
         _ if !is_whole => eprintln!("`{}` has no such lines", args.name),
-        // An elastic job may never have had so many ranks.
+        // An elastic job may never have grown to this rank.
         Some(rank) => eprintln!("rank {rank} of `{}` has printed nothing", args.name),
         None => {}
     }
     Ok(())
 }
 
-/// The workload with this name, or those of the variants of an endpoint. If there are several, each has the name
-/// of its variant.
+/// Returns the workload with this name, or the workloads of an endpoint's variants. If there are
+/// several, each is paired with its variant's name.
 async fn sources(
     client: &ClusterClient,
     name: &str,
@@ -118,6 +124,7 @@ async fn sources(
     let is_other = |one: &Workload<Spec>| {
         !one.status.phase.is_terminal() && !matches!(one.spec, Spec::Replicas(_))
     };
+
     let mut found: Vec<(_, Workload<Spec>)> = Vec::new();
     if !name.starts_with('@') && !named.as_ref().is_ok_and(is_other) {
         // Another project's endpoint must not hide the caller's own job.
@@ -126,6 +133,7 @@ async fn sources(
             Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => None,
             endpoint => Some(endpoint?),
         };
+
         let is_rolling = endpoint.as_ref().is_some_and(|it| it.status.rollout().is_some());
         for variant in endpoint.iter().flat_map(|endpoint| endpoint.status.all_variants()) {
             match client.workload(KIND_REPLICAS, variant.workload.as_str()).await {
@@ -138,9 +146,10 @@ async fn sources(
             }
         }
     }
-    // A variant that a change keeps is listed twice.
-    found.sort_by(|a, b| a.1.id.cmp(&b.1.id));
-    found.dedup_by(|a, b| a.1.id == b.1.id);
+
+    // During a change to the endpoint, an unchanged variant is listed twice.
+    found.sort_by(|(_, a), (_, b)| a.id.cmp(&b.id));
+    found.dedup_by(|(_, a), (_, b)| a.id == b.id);
     match found.as_mut_slice() {
         [] => match named {
             Ok(workload) => found.push((None, workload)),
@@ -152,7 +161,7 @@ async fn sources(
     Ok(found)
 }
 
-/// The workload that a program has given this name.
+/// Finds the workload whose program has renamed its run to `name`.
 async fn titled(
     client: &ClusterClient,
     name: &str,
@@ -168,8 +177,8 @@ async fn titled(
     Ok(client.workload(KIND_WORKLOAD, &format!("@{}", run.id)).await?)
 }
 
-/// Returns an error if the rank or the generation cannot exist. Otherwise it would look like one that has printed
-/// nothing.
+/// Fails if the requested rank or generation cannot exist, which would otherwise look like an empty
+/// log.
 fn check<'a>(args: &Logs, workloads: impl Iterator<Item = &'a Workload<Spec>>) -> Result<()> {
     let (mut count, mut newest) = (1, 0);
     for Workload { spec, status, .. } in workloads {
@@ -182,6 +191,7 @@ fn check<'a>(args: &Logs, workloads: impl Iterator<Item = &'a Workload<Spec>>) -
         count = count.max(ranks.max(status.ranks_most).saturating_add(status.spares_most));
         newest = newest.max(status.generation.0);
     }
+
     let text = match (args.rank, args.generation) {
         (Some(rank), _) if rank >= count => {
             format!("rank {rank}: its ranks are 0 to {}", count - 1)
@@ -206,6 +216,7 @@ fn print(global: &Global, args: &Logs, variant: Option<&str>, line: &LogLine) {
         }
         return output::json(&document);
     }
+
     let (seconds, millis) = (time_ms / 1000, time_ms % 1000);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     let variant = variant.map(|name| format!("{} ", output::cell(name))).unwrap_or_default();
@@ -220,37 +231,53 @@ fn print(global: &Global, args: &Logs, variant: Option<&str>, line: &LogLine) {
     ));
 }
 
-/// The value of `--until`: for a time of day the last time that it was, and that of today.
+/// The value of `--until`. A bare time of day can mean yesterday or today, so both readings are
+/// kept until `--since` is known. For any other input, the two fields are equal.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Until(u64, u64);
+pub(super) struct Until {
+    /// The most recent past occurrence of the time of day.
+    most_recent_ms: u64,
+    /// Today's occurrence, which may be in the future.
+    today_ms: u64,
+}
 
 impl Until {
     pub(super) fn parse(text: &str, now_ms: u64) -> Result<Self, &'static str> {
         let time = parse_time(text, now_ms)?;
         let today = now_ms - now_ms % DAY_MS + time % DAY_MS;
-        Ok(Self(time, if is_time_of_day(text) { today } else { time }))
+        let today_ms = if is_time_of_day(text) { today } else { time };
+        Ok(Self { most_recent_ms: time, today_ms })
     }
 
-    /// It is yesterday's only if the range begins before that.
+    /// Returns the end time in milliseconds. A time of day means yesterday only if the range starts
+    /// before that.
     pub(super) fn after(self, since: Option<u64>) -> u64 {
-        if since.is_some_and(|since| since < self.0) { self.0 } else { self.1 }
+        if since.is_some_and(|since| since < self.most_recent_ms) {
+            self.most_recent_ms
+        } else {
+            self.today_ms
+        }
     }
 }
 
-/// The parser of times would take `2026` for one, and ignore an offset.
+/// Returns whether `text` is a bare time of day. jiff's parser alone would also accept `2026`, and
+/// would ignore a UTC offset.
 fn is_time_of_day(text: &str) -> bool {
     text.contains(':') && text.chars().all(|c| c.is_ascii_digit() || ":.".contains(c))
 }
 
-/// Milliseconds since the Unix epoch. A time of day means the last time that it was.
+/// Parses a time into milliseconds since the Unix epoch. A time of day means its most recent
+/// occurrence.
 pub(super) fn parse_time(text: &str, now_ms: u64) -> Result<u64, &'static str> {
     if let Ok(ago) = text.parse::<Span>() {
         return Ok(now_ms.saturating_sub(ago.as_millis()));
     }
+
     let in_utc = || Offset::UTC.to_timestamp(text.parse::<DateTime>()?);
     if let Ok(time) = text.parse::<jiff::Timestamp>().or_else(|_| in_utc()) {
         return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));
     }
+
     let time = text.parse::<Time>().ok().filter(|_| is_time_of_day(text));
     let time =
         time.ok_or("expected a time such as `10m`, `14:30` or `2026-03-01T14:30:00+01:00`")?;
@@ -280,11 +307,13 @@ mod tests {
         assert_eq!(time("1970-01-01 03:00"), Some(3 * HOUR));
         assert_eq!(time("1970-01-01T03:00+01:00"), Some(2 * HOUR));
         assert_eq!(["", "2026", "11:00+01:00", "25:00", "1970-02-30"].map(time), [None; 5]);
+
         let until = |text, since| Until::parse(text, DAY_MS + 10 * HOUR).map(|it| it.after(since));
         assert_eq!(until("11:00", None), Ok(DAY_MS + 11 * HOUR));
         assert_eq!(until("11:00", time("09:00")), Ok(DAY_MS + 11 * HOUR));
         assert_eq!(until("23:00", time("22:00")), Ok(23 * HOUR));
         assert_eq!(until("1970-01-01 03:00", None), Ok(3 * HOUR));
+
         let lines = ["3..5", "7", "..2", "5..3", "-1..2"].map(|text| parse_lines(text).ok());
         assert_eq!(lines, [Some(3..=5), Some(7..=7), Some(0..=2), None, None]);
     }

@@ -8,10 +8,11 @@ use crate::output;
 
 /// Prints the completion script of a shell.
 pub fn completions(global: &Global, args: &Completions, mut cli: clap::Command) -> Result<()> {
-    // The generator panics if it cannot write, as into a closed pipe.
+    // Generate into a buffer, because the generator panics on write errors such as a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut cli, "cluster", &mut script);
     let script = String::from_utf8_lossy(&script);
+
     let document = json!({ "shell": args.shell.to_string(), "script": script });
     output::result(global, &document, script.trim_end());
     Ok(())
@@ -23,6 +24,7 @@ pub fn pages(global: &Global, args: &Manual, cli: clap::Command) -> Result<()> {
     std::fs::create_dir_all(&args.output)
         .and_then(|()| clap_mangen::generate_to(cli, &args.output))
         .or_usage(format!("cannot write to `{folder}`"))?;
+
     let document = json!({ "folder": folder.to_string() });
     output::result(global, &document, &format!("wrote the manual pages to {folder}"));
     Ok(())

@@ -72,6 +72,7 @@ mod starter;
 mod stop;
 mod stored;
 mod submit;
+mod submitted_file;
 mod table;
 mod tag;
 mod team;

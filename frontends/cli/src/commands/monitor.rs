@@ -154,7 +154,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
     }
     let (spec, status) = (&record.spec, &record.status);
     say("monitor", &format!("{}: {}", record.name, status.reason));
-    if let Some(why) = reader.waits().await.unwrap_or_default().of(Monitor::NAME, &record.id) {
+    if let Some(why) = reader.waits().await.unwrap_or_default().of(Monitor::NAME, &record.id).as_deref() {
         say("waits", why);
     }
     say("watches", &format!("{}, {}", watched(spec), spec.when()));

@@ -1,4 +1,5 @@
-//! Finds the record that a name means, of any kind.
+//! Resolves a name from the command line to a record (a job, model, endpoint and so on) of any
+//! kind.
 
 use api::ExitClass;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS};
@@ -14,30 +15,33 @@ use super::listing::Entry;
 use crate::error::{CliError, Result};
 use crate::{hub, output};
 
-/// A new name that begins with that of a model, or else with `otherwise`.
+/// Generates a name from the model's name and a random suffix. Uses `fallback_prefix` instead of
+/// the model's name if the result would be invalid.
 pub fn after(model: &str, otherwise: &str) -> Result<api::Name> {
     let random = api::random::random_hex::<4>();
     let random = random.map_err(|error| CliError::internal(error.to_string()))?;
+
     let published = hub::Address::parse(model)?;
     let published = published.map(|it| hub::name_after(it.stem())).transpose()?;
     let model = published.as_ref().map_or(model, api::Name::as_str);
     let model = model.split([':', '@']).next().unwrap_or_default();
+
     let named = format!("{}-{random}", format!("{model:.40}").trim_end_matches('-')).parse();
     Ok(named.or_else(|_| format!("{otherwise}-{random}").parse())?)
 }
 
-/// All kinds, in the order in which a name is looked for.
+/// Returns all record kinds, in the order in which they are searched for a name.
 pub fn kinds() -> Vec<&'static str> {
     let mut kinds: Vec<&str> = KINDS.iter().map(|kind| kind.name()).collect();
     kinds.sort_by_key(|kind| match *kind {
         KIND_JOB => 0,
         KIND_COMMAND => 1,
         KIND_MODEL | KIND_REPLICAS => 3,
-        // Their names are any text, and must not hide the others.
+        // Experiments and runs have free-form names, which must not shadow other records.
         KIND_EXPERIMENT | KIND_RUN => 4,
-        // It has the name of its models.
+        // A group shares its name with its models.
         "model-group" => 4,
-        // It has the id of its run.
+        // A pipeline copy is named after its run's id.
         "pipeline-copy" => 4,
         _ if coordinator_core::kinds::team::has_kind(kind) => 5,
         _ => 2,
@@ -50,7 +54,8 @@ pub fn kind_parser() -> PossibleValuesParser {
     PossibleValuesParser::new(kinds())
 }
 
-/// The kinds that `--kind` selects. Of an endpoint that was stopped, only the replicas are left.
+/// Returns the kinds that `--kind` selects. `endpoint` includes replicas, because they are all that
+/// remains of a stopped endpoint.
 pub fn selected<'a>(kind: Option<&'a str>, default: &[&'a str]) -> Vec<&'a str> {
     match kind {
         Some(KIND_ENDPOINT) => vec![KIND_ENDPOINT, KIND_REPLICAS],
@@ -59,17 +64,18 @@ pub fn selected<'a>(kind: Option<&'a str>, default: &[&'a str]) -> Vec<&'a str> 
     }
 }
 
-/// These kinds, and runs outside the cluster if the name is the id of one.
+/// Returns `kinds`, plus the kind for runs outside the cluster if `name` looks like a run id.
 pub fn or_run<'a>(kinds: &[&'a str], name: &str) -> Vec<&'a str> {
     kinds.iter().copied().chain(run::is_id(name).then_some(KIND_RUN)).collect()
 }
 
-/// How a command names the record that was found by `name`.
+/// Returns the name to use in requests about `entry`: the id for a run, and `name` otherwise.
 pub fn target<'a>(found: &'a Entry, name: &'a str) -> &'a str {
     if found.kind == KIND_RUN { &found.envelope.id } else { name }
 }
 
-/// The record with this name or id, of the first kind that has one which is `wanted`, or else any.
+/// Searches `kinds` in order for a record with this name or id. Returns the first match that
+/// satisfies `is_preferred`, or the first match if none does.
 pub async fn find(
     client: &ClusterClient,
     kinds: &[&str],
@@ -84,14 +90,16 @@ pub async fn find(
                 entry => first = first.or(Some(entry)),
             },
             Err(ClientError::NotFound(text)) => missing = missing.or(Some(text)),
-            // Another project may have one of another kind.
+            // Keep searching: another project may have a record of another kind with this name.
             Err(error @ ClientError::Denied(_)) => denied = denied.or(Some(error)),
             Err(error) => return Err(error.into()),
         }
     }
+
     if let Some(denied) = denied.filter(|_| first.is_none()) {
         return Err(denied.into());
     }
+
     if first.is_none() && kinds.contains(&KIND_RUN) {
         match client.run(name).await {
             Ok(run) if run.kind == KIND_RUN => {
@@ -101,15 +109,17 @@ pub async fn find(
             Err(error) => return Err(error.into()),
         }
     }
+
     first.ok_or_else(|| CliError::new(ExitClass::NotFound, missing.unwrap_or_default()))
 }
 
-/// A model that the cluster has.
+/// Resolves a reference to a model in the cluster, printing any notes to stderr.
 pub async fn model(client: &ClusterClient, text: &str) -> Result<Named> {
     Ok(client.model(text, &|note| eprintln!("note: {}", output::cell(&note))).await?)
 }
 
-/// The run that `cluster runs` lists under a name. `missing` is the error of another search for it.
+/// Looks for `name` among the runs that `cluster runs` lists, after another lookup failed with
+/// `lookup_error`. Returns that error if there is no such run.
 pub async fn listed_run(client: &ClusterClient, name: &str, missing: ClientError) -> Result<Run> {
     if !matches!(missing, ClientError::NotFound(_) | ClientError::Invalid(_)) {
         return Err(missing.into());
@@ -117,7 +127,8 @@ pub async fn listed_run(client: &ClusterClient, name: &str, missing: ClientError
     client.run(name).await.optional()?.ok_or_else(|| missing.into())
 }
 
-/// What a search has found that may well fail. A cluster that does not answer has not said that there is nothing.
+/// Turns a failed lookup into `None`. An unavailable cluster stays an error, because the record may
+/// exist.
 pub fn if_any<T>(found: std::result::Result<T, impl Into<CliError>>) -> Result<Option<T>> {
     match found.map_err(Into::<CliError>::into) {
         Err(error) if error.class() == ExitClass::Unavailable => Err(error),
@@ -125,7 +136,7 @@ pub fn if_any<T>(found: std::result::Result<T, impl Into<CliError>>) -> Result<O
     }
 }
 
-/// A record with this name whose kind is not among `tried`.
+/// Finds a record with this name whose kind is not among `searched_kinds`.
 pub async fn other(client: &ClusterClient, tried: &[&str], name: &str) -> Result<Option<Entry>> {
     let others: Vec<&str> = kinds().into_iter().filter(|kind| !tried.contains(kind)).collect();
     if_any(find(client, &others, name, |_| true).await)

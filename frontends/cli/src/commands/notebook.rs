@@ -22,7 +22,7 @@ use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::{follow, http, output};
 
-/// Who types one of these does not want a new notebook of that name.
+/// Words that users may type as a subcommand. These are rejected as notebook names.
 const VERBS: [&str; 8] = ["create", "delete", "list", "ls", "open", "show", "start", "stop"];
 
 /// Arguments of `cluster notebook`. A notebook keeps its settings until they are changed.
@@ -32,29 +32,30 @@ pub struct Notebook {
     name: Option<Name>,
     #[command(flatten)]
     resources: Resources,
-    /// Stop it after this time without activity; 0s never stops it [default: 1h].
+    /// Stop the notebook after this much idle time; 0s never stops it [default: 1h].
     #[arg(long, value_name = "TIME")]
     idle: Option<Span>,
-    /// A script that runs in its folder at every start, before JupyterLab.
+    /// A script to run in the notebook's folder at every start, before JupyterLab.
     #[arg(long, value_name = "FILE")]
     start_script: Option<PathBuf>,
     /// Set an environment variable. KEY alone takes its value from this shell.
     #[arg(long, short, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// Pass a secret on in an environment variable: NAME takes its value from this shell, NAME=FILE from a file.
+    /// Pass a secret as an environment variable: NAME reads the value from this shell, NAME=FILE
+    /// from a file.
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
-    /// Start a new notebook with a copy of this folder, without what .gitignore and .clusterignore name [default: the current
-    /// folder, unless it is your home or very large].
+    /// Start a new notebook with a copy of this folder, honouring .gitignore and .clusterignore
+    /// [default: the current folder, unless it is your home or very large].
     #[arg(long, value_name = "FOLDER")]
     files: Option<PathBuf>,
     /// Start a new notebook without files.
     #[arg(long, conflicts_with = "files")]
     empty: bool,
-    /// Forget the settings of earlier starts. Its files are kept.
+    /// Reset the notebook's settings to the defaults, keeping its files.
     #[arg(long)]
     defaults: bool,
-    /// Only print the link that opens it, for a browser on another machine.
+    /// Only print the notebook's link, for a browser on another machine.
     #[arg(long)]
     print: bool,
     /// Print the link at once, without waiting for JupyterLab.
@@ -79,10 +80,10 @@ impl Notebook {
         }
     }
 
-    /// The specification with which it starts again.
+    /// Applies the arguments to the `previous` spec, and returns the spec for the next start.
     async fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
         let starts = former.starts.wrapping_add(1);
-        // The store keeps its first files only while the record names them.
+        // The store keeps the notebook's initial files only while the record refers to them.
         let kept = match self.defaults {
             true => NotebookSpec { files: former.files, ..NotebookSpec::default() },
             false => former,
@@ -92,9 +93,11 @@ impl Notebook {
         if let Some(file) = &self.start_script {
             spec.start_script = Some(api::document::read_text(file)?);
         }
+
         let variables: Vec<_> = self.env.iter().map(|it| variable(it)).collect::<Result<_>>()?;
         spec.secrets.retain(|name, _| variables.iter().all(|(new, _)| new != name));
         spec.environment.extend(variables);
+
         let secrets: Vec<_> = self.secret.iter().map(|it| secret(it)).collect::<Result<_>>()?;
         spec.secrets.extend(encrypt(access, &secrets).await?);
         spec.environment.retain(|name, _| !spec.secrets.contains_key(name));
@@ -110,6 +113,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     let url = http::url(&access, &client).await?.ok_or_else(|| {
         CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
     })?;
+
     let (former, expected) = match client.probing().record::<Kind>(name.as_str()).await {
         Ok(found) => (found.spec, Expected::Revision(found.revision)),
         Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Expected::Absent),
@@ -121,6 +125,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
         let hint = "choose a new name, or upload the files in JupyterLab";
         return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
     }
+
     let mut spec = args.changed(former, &access).await?;
     let mut news = match is_new {
         true => format!("created notebook `{name}`"),
@@ -136,6 +141,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
         spec.files = Some(id);
         news += &format!(" with a copy of {what}; `cluster download {name}` fetches your changes");
     }
+
     let mut record =
         match client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), expected).await {
             // The coordinators run an earlier release.
@@ -145,11 +151,13 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
             }
             applied => applied?,
         };
-    // A script with --json must also learn of a copy that it did not ask for.
+
+    // Report a copy that the user did not request, even with --json.
     let is_implicit_copy = is_new && args.files.is_none() && spec.files.is_some();
     if !global.json || is_implicit_copy {
         eprintln!("{news}");
     }
+
     if !args.detach {
         let bar = indicatif::ProgressBar::hidden();
         record = tokio::select! {
@@ -157,6 +165,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
             never = follow::tell_wait(&client, &bar, Kind::NAME, name.as_str(), false) => match never {},
         };
     }
+
     let phase = record.status.phase;
     if phase.is_terminal() {
         let class =
@@ -171,15 +180,18 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
             None => error,
         });
     }
+
     let minutes = console::LINK_MINUTES;
     let until_ms = api::now_ms() + minutes * 60_000;
     let link = format!(
         "{url}{}",
         store::app_link(&access.token()?, &record.id, client.caller(), until_ms)
     );
+
     output::keep_private();
     let is_opened = !(args.print || args.detach || global.json)
         && browse(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
+
     let how = if is_opened { "if no browser shows it, open" } else { "open" };
     let text =
         format!("notebook `{name}` is {phase}; {how} this link within {minutes} minutes:\n{link}");
@@ -192,7 +204,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     Ok(())
 }
 
-/// Waits until JupyterLab answers, or the start has failed.
+/// Waits until JupyterLab responds or fails to start.
 async fn wait(global: &Global, client: &ClusterClient, name: &str) -> Result<RecordOf<Kind>> {
     let mut said = String::new();
     let is_settled = |found: &RecordOf<Kind>| {
@@ -205,6 +217,7 @@ async fn wait(global: &Global, client: &ClusterClient, name: &str) -> Result<Rec
         }
         is_settled
     };
+
     let deleted = || CliError::new(ExitClass::NotFound, format!("notebook `{name}` was deleted"));
     client.wait_until(Kind::NAME, name, is_settled).await?.ok_or_else(deleted)
 }

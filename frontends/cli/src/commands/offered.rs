@@ -1,4 +1,5 @@
-//! Compares clap's tree of commands with tests/releases/offered.txt and docs/reference/commands.md.
+//! Tests that the command-line interface matches tests/releases/offered.txt, which guards against
+//! removals, and docs/reference/commands.md.
 
 #[path = "../../../../tests/cluster/offered/list.rs"]
 mod list;
@@ -9,7 +10,7 @@ use clap::{Arg, Command};
 
 use super::spelling;
 
-/// Every command for users with its full name, and with the arguments that it does not inherit.
+/// Returns every user-facing command with its full name and its non-inherited arguments.
 fn commands() -> Vec<(String, Command, Vec<Arg>)> {
     fn visit(
         name: String,
@@ -23,6 +24,7 @@ fn commands() -> Vec<(String, Command, Vec<Arg>)> {
         };
         let own = command.get_arguments().filter(is_own).cloned().collect();
         all.push((name.clone(), command.clone(), own));
+
         let arguments: Vec<Arg> = command.get_arguments().cloned().collect();
         for sub in
             command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
@@ -30,6 +32,7 @@ fn commands() -> Vec<(String, Command, Vec<Arg>)> {
             visit(format!("{name} {}", sub.get_name()), sub, &arguments, all);
         }
     }
+
     let (mut root, mut all) = (spelling::command(), Vec::new());
     root.build();
     visit("cluster".to_owned(), &root, &[], &mut all);
@@ -60,10 +63,11 @@ fn no_command_flag_or_value_disappears() {
         }
         found.insert(name);
     }
+
     list::compare("command", &found);
 }
 
-/// clap removes the final period.
+/// Formats help text on one line and restores the final period, which clap removes.
 fn sentence(text: Option<&clap::builder::StyledStr>) -> String {
     let text = text.map(ToString::to_string).unwrap_or_default();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -74,6 +78,7 @@ fn row(arg: &Arg) -> String {
     let has_value = arg.get_action().takes_values();
     let value = arg.get_value_names().filter(|_| has_value).unwrap_or_default().join(" ");
     let name = format!("{} {value}", flags(arg).join(", "));
+
     let mut text = sentence(arg.get_help());
     let values = arg.get_possible_values();
     if values.iter().any(|value| value.get_help().is_some()) {
@@ -87,6 +92,7 @@ fn row(arg: &Arg) -> String {
     if let Some(variable) = arg.get_env() {
         text += &format!(" Variable: `{}`.", variable.display());
     }
+
     let defaults: Vec<_> =
         arg.get_default_values().iter().map(|one| one.to_string_lossy()).collect();
     let default = match defaults.is_empty() || !has_value {
@@ -94,6 +100,7 @@ fn row(arg: &Arg) -> String {
         true => String::new(),
         false => format!("`{}`", defaults.join(",")),
     };
+
     format!("| `{}` | {default} | {} |\n", name.trim(), text.replace('|', "\\|"))
 }
 
@@ -102,6 +109,7 @@ fn the_page_of_commands_is_current() {
     let mut page = "# Commands and options\n\nGenerated from the program; `cluster COMMAND --help` prints the same. \
                     The options of `cluster` apply to every command.\n[json.md](json.md) lists the fields that `--json` prints.\n"
         .to_owned();
+
     for (name, mut command, arguments) in commands() {
         let usage = command.render_usage().to_string();
         let (usage, about) = (usage.trim_start_matches("Usage: "), sentence(command.get_about()));
@@ -110,6 +118,7 @@ fn the_page_of_commands_is_current() {
             page += "\n| argument | default | meaning |\n|---|---|---|\n";
             page.extend(arguments.iter().map(row));
         }
+
         let subs: Vec<_> = command
             .get_subcommands()
             .filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
@@ -123,5 +132,6 @@ fn the_page_of_commands_is_current() {
                 &format!("| [`{}`](#{anchor}) | {} |\n", sub.get_name(), sentence(sub.get_about()));
         }
     }
+
     list::compare_page("docs/reference/commands.md", &page);
 }

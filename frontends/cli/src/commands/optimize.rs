@@ -26,65 +26,68 @@ use crate::{follow, output};
 pub struct Optimize {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS.
     model: String,
-    /// Requests like those that it will get, as a path or as s3://bucket/key: the rows of CSV, JSON Lines, libsvm, NPY or
-    /// NPZ, or a folder with a file for each.
+    /// Representative requests, as a path or s3://bucket/key: the rows of a CSV, JSON Lines,
+    /// libsvm, NPY or NPZ file, or a folder with one file per request.
     #[arg(long, value_name = "URI")]
     data: String,
-    /// Compute with 8-bit integers. That makes neural networks faster, and changes their answers a little.
+    /// Quantize to 8-bit integers. This speeds up neural networks and changes their predictions
+    /// slightly.
     #[arg(long)]
     int8: bool,
-    /// What has the labels, so that the accuracy is compared, too: the name or number of a column, a key, an array, or
-    /// `folder` for the folder of each file.
+    /// Where to find the labels, to compare accuracy too: a column name or number, a key, an array,
+    /// or `folder` for each file's folder name.
     #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
     label: Option<String>,
-    /// Whether CSV begins with the names of its columns [default: yes if there are names above numbers].
+    /// Whether CSV data has a header row [default: yes if there are names above numbers].
     #[arg(long, value_parser = ["yes", "no"])]
     header: Option<String>,
-    /// The type of the requests [default: by the name of each file].
+    /// The content type of the requests [default: inferred from each file name].
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// The type that the answers should have [default: the model's choice].
+    /// The content type of the responses [default: the model's choice].
     #[arg(long, value_name = "TYPE")]
     accept: Option<String>,
-    /// Most requests that are drawn from the data [default: 1000].
+    /// The maximum number of requests to sample from the data [default: 1000].
     #[arg(long, value_name = "N")]
     rows: Option<u32>,
-    /// How much a number of an answer may differ, as a share of its range [default: 0.001, with --int8 0.1].
+    /// How much a number in a response may differ, as a fraction of its range [default: 0.001, with
+    /// --int8 0.1].
     #[arg(long, value_name = "SHARE")]
     tolerance: Option<f64>,
-    /// The share of the answers that must be the same [default: 1, with --int8 0.98].
+    /// The fraction of responses that must match the original model's [default: 1, with --int8
+    /// 0.98].
     #[arg(long, value_name = "SHARE")]
     agreement: Option<f64>,
     /// How much accuracy may be lost [default: 0, with --int8 0.01].
     #[arg(long, value_name = "SHARE")]
     accuracy_loss: Option<f64>,
-    /// How many times as fast a single request must be [default: 1.1].
+    /// The minimum speedup for a single request [default: 1.1].
     #[arg(long, value_name = "RATIO")]
     speedup: Option<f64>,
-    /// The group that gets the result as its next version [default: that of the model].
+    /// The group in which to register the result as a new version [default: the model's group].
     #[arg(long, value_name = "NAME")]
     group: Option<Name>,
-    /// The name of the optimisation [default: that of the model, and a random number].
+    /// The name of the optimisation [default: the model's name with a random suffix].
     #[arg(long)]
     name: Option<Name>,
-    /// Processors for the work.
+    /// CPUs for the optimisation.
     #[arg(long)]
     cpus: Option<f64>,
-    /// Memory for the work, such as 2GiB.
+    /// Memory for the optimisation, such as 2GiB.
     #[arg(long)]
     memory: Option<ByteSize>,
-    /// Stop it when it has run for so long.
+    /// Stop the optimisation after it has run this long.
     #[arg(long, value_name = "TIME")]
     max_time: Option<Span>,
     /// Give the optimisation and its result a tag.
     #[arg(long, value_name = "KEY=VALUE")]
     tag: Vec<String>,
-    /// Print its name and return at once.
+    /// Print the optimisation's name and return without waiting.
     #[arg(long, short)]
     detach: bool,
 }
 
-/// The record that a table `[optimize]` describes. `origin`: where it is, for messages.
+/// Builds a pipeline step from an `[optimize]` table. `origin` locates the table in error messages.
 pub fn step(origin: &str, table: &toml::Table) -> Result<Child> {
     Ok(Child::Record(apply(table::with_model(origin, "optimize", table)?)?))
 }
@@ -93,6 +96,7 @@ fn apply(args: Optimize) -> Result<Apply> {
     let name = args.name.map_or_else(|| named::after(&args.model, "optimize"), Ok)?;
     let Optimize { rows, tolerance, agreement, accuracy_loss, speedup, cpus, memory, .. } = args;
     let is_sized = cpus.is_some() || memory.is_some();
+
     let spec = OptimizationSpec {
         model: args.model,
         group: args.group,
@@ -108,6 +112,7 @@ fn apply(args: Optimize) -> Result<Apply> {
         limits: args.max_time.map(|time| (Limit::Running, time)).into_iter().collect(),
     };
     spec.check().map_err(CliError::usage)?;
+
     let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
     let apply = Apply::new(KIND_OPTIMIZATION, name, json!(spec));
     Ok(Apply { tags, expected: Expected::Absent, ..apply })
@@ -118,6 +123,7 @@ pub async fn optimize(global: &Global, args: &Optimize) -> Result<()> {
     let (mut apply, client) = (apply(args.clone())?, connect(global).await?);
     apply.spec["model"] = json!(models::deployable(global, &client, &args.model).await?);
     let record = client.applied::<Optimization>(apply).await?;
+
     if args.detach {
         let text =
             format!("started optimization `{0}`; `cluster follow {0}` waits for it", record.id);
@@ -127,7 +133,7 @@ pub async fn optimize(global: &Global, args: &Optimize) -> Result<()> {
     watch(global, &client, &record.id).await
 }
 
-/// Whether a name is that of an optimisation, and no later job or command has taken it.
+/// Returns whether `name` refers to an optimisation, and no later job or command has reused it.
 pub async fn is_meant(client: &ClusterClient, name: &str) -> Result<bool> {
     let Some(found) = named::if_any(client.record::<Optimization>(name).await)? else {
         return Ok(false);
@@ -136,12 +142,13 @@ pub async fn is_meant(client: &ClusterClient, name: &str) -> Result<bool> {
     Ok(newest.zip(found.status.command).is_none_or(|(newest, own)| newest.id == own))
 }
 
-/// Waits for an optimisation and shows its result. It continues after Ctrl-C.
+/// Waits for an optimisation and prints its result. Ctrl-C leaves the optimisation running.
 pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
     let ended =
         follow::or_leave(client, KIND_OPTIMIZATION, name, global.json, "waits for it").await?;
     let record: RecordOf<Optimization> =
         ended.record().map_err(|error| CliError::internal(error.to_string()))?;
+
     let status = &record.status;
     if !global.json && !status.metrics.is_empty() {
         let row = |(what, old, new): (&str, f64, f64)| {
@@ -150,12 +157,14 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
         output::table(&["", "original", "optimised"], status.compared().map(row).collect(), "");
         status.agreement().inspect(|text| output::line(text));
     }
+
     follow::outcome_of(&ended).map_err(|error| match status.command {
         Some(_) => {
             error.with_hint(format!("nothing was registered; `cluster logs {name}` says more"))
         }
         None => error,
     })?;
+
     let group = match &record.spec.group {
         Some(group) => client.group_of(group).await?,
         None => None,

@@ -1,4 +1,4 @@
-//! `cluster packages`: fills a folder with the Python packages that workers without the internet need.
+//! `cluster packages`: downloads the Python packages that offline workers need into a folder.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,40 +11,44 @@ use crate::context::load_config;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// The images of AWS that the folder has unless --only leaves them out.
+/// The AWS images whose packages are included unless --only excludes them.
 const IMAGES: [&str; 2] = ["sagemaker-scikit-learn:1.2-1", "sagemaker-xgboost:1.7-1"];
 
-/// `cluster packages`.
+/// Arguments of `cluster packages`.
 #[derive(Debug, Args)]
 pub struct Packages {
-    /// The folder, for worker.packages. The files that it has stay.
+    /// The destination folder, for use as worker.packages. Existing files are kept.
     folder: PathBuf,
-    /// The Python of the workers, such as 3.12. May be repeated [default: that of this machine].
+    /// The workers' Python version, such as 3.12. May be repeated [default: this machine's
+    /// version].
     #[arg(long, value_name = "VERSION")]
     python: Vec<String>,
-    /// Of Cohort's own lists, take only this one, such as monitor or algorithms/xgboost, or `none`. May be repeated.
+    /// Include only this built-in package list, such as monitor or algorithms/xgboost, or `none`.
+    /// May be repeated.
     #[arg(long, value_name = "LIST")]
     only: Vec<String>,
     /// Add the packages of a requirements.txt, pyproject.toml or uv.lock. May be repeated.
     #[arg(long, value_name = "FILE")]
     requirements: Vec<PathBuf>,
-    /// Add the packages that replace an image of AWS, such as pytorch-training:2.6.0. May be repeated.
+    /// Add the packages that replace an AWS image, such as pytorch-training:2.6.0. May be repeated.
     #[arg(long, value_name = "NAME:TAG")]
     image: Vec<String>,
-    /// Only check that the packages have wheels for these Pythons.
+    /// Only check that the packages have wheels for these Python versions.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Fills the folder, and fails if it lacks the packages of a list.
+/// Downloads the packages into the folder. Fails if any package list is left incomplete.
 pub fn fill(global: &Global, args: &Packages) -> Result<()> {
-    // If it says `offline`, only an index that the user has named is asked.
+    // If the configuration sets `offline`, only an index that the user has configured is queried.
     load_config(global)?;
+
     let temporary = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
     let lists = lists(args, temporary.path())?;
     let folder = (!args.dry_run).then_some(args.folder.as_path());
     let all = worker::fill_folder(folder, &lists, &args.python)
         .or_usage(format!("cannot fill `{}`", args.folder.display()))?;
+
     let row = |filled: &Filled| {
         let state = match (&filled.problem, &filled.skipped) {
             (Some(_), _) => "failed".to_owned(),
@@ -54,6 +58,7 @@ pub fn fill(global: &Global, args: &Packages) -> Result<()> {
         vec![filled.list.clone(), filled.python.clone(), state]
     };
     output::list(global, &all, &["list", "python", "result"], row, "");
+
     let problems =
         Vec::from_iter(all.iter().filter_map(|Filled { list, python, problem, .. }| {
             Some(format!("`{list}` with Python {python}: {}", problem.as_ref()?))
@@ -64,18 +69,20 @@ pub fn fill(global: &Global, args: &Packages) -> Result<()> {
     }
 }
 
-/// Their names and their files. Those of Cohort and of images are written to the folder `to`.
+/// Returns the name and path of each selected package list. The built-in lists and the images'
+/// lists are first written to `temp_dir`.
 fn lists(args: &Packages, to: &Path) -> Result<Vec<(String, PathBuf)>> {
     let names = Vec::from_iter(python::lists().map(|(name, _)| name).chain(IMAGES));
     if let Some(name) = args.only.iter().find(|it| *it != "none" && !names.contains(&it.as_str())) {
         let expected = names.join(", ");
         return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
     }
+
     // vLLM is very large, and only of use with a GPU.
     let is_usual = |name: &str| args.only.is_empty() && name != "serving/hub/gpu";
     let is_wanted = |name: &str| is_usual(name) || args.only.iter().any(|it| it == name);
     let mut lists = Vec::new();
-    // All are written, because some include others.
+    // Write unselected lists too, because some lists include others.
     for (name, path) in python::lists() {
         let file = to.join(path);
         fs::create_dir_all(file.with_file_name(""))
@@ -83,11 +90,13 @@ fn lists(args: &Packages, to: &Path) -> Result<Vec<(String, PathBuf)>> {
             .or_internal(format!("cannot write `{}`", file.display()))?;
         lists.extend(is_wanted(name).then(|| (name.to_owned(), file)));
     }
+
     let images = IMAGES.into_iter().filter(|name| is_wanted(name));
     for (number, name) in images.chain(args.image.iter().map(String::as_str)).enumerate() {
         let file = sagemaker::write_image(name, &to.join(number.to_string()));
         lists.push((name.to_owned(), file.or_usage(format!("image `{name}`"))?));
     }
+
     for file in &args.requirements {
         fs::metadata(file).or_usage(format!("cannot read `{}`", file.display()))?;
         lists.push((file.display().to_string(), file.clone()));

@@ -1,4 +1,5 @@
-//! `cluster pipeline`: steps that wait for each other and pass files and values on.
+//! `cluster pipeline`: saves, runs and inspects pipelines, whose steps depend on each other and
+//! pass on files and values.
 
 mod file;
 mod placeholders;
@@ -24,7 +25,6 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use self::file::Checked;
-pub use self::file::is_file;
 pub use self::placeholders::literal;
 pub use self::report::{bar, follow, watch};
 use super::check::needs;
@@ -36,9 +36,9 @@ use crate::output;
 use crate::reader::Reader;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
-/// Runs that `cluster pipeline runs` lists.
+/// The number of runs that `cluster pipeline runs` lists.
 const RUNS_SHOWN: u32 = 50;
-/// Least slots of the cluster of a local run.
+/// The minimum number of slots in a local run's embedded cluster.
 const LOCAL_SLOTS: u32 = 4;
 
 /// `cluster pipeline …`.
@@ -47,15 +47,16 @@ pub enum PipelineCommand {
     /// Save a file and run it, or run a saved pipeline, and show the progress. Steps whose code and data have not changed
     /// are taken from the cache.
     Run(Start),
-    /// Check a file and list its steps. It needs no cluster.
+    /// Check a pipeline file and list its steps. Works without a cluster.
     Check(File),
-    /// Save a file with its folder, without running it. Schedules and triggers run what was saved last.
+    /// Save a pipeline file and its folder without running it. Schedules and triggers run the last
+    /// saved version.
     Save(File),
     /// List the saved pipelines.
     List,
     /// List the latest runs.
     Runs {
-        /// Only those of this pipeline.
+        /// List only this pipeline's runs.
         pipeline: Option<String>,
     },
     /// Show the steps of a run, or of a saved pipeline.
@@ -71,69 +72,69 @@ pub enum PipelineCommand {
         #[arg(long, short)]
         detach: bool,
     },
-    /// Let a step that waits for a callback succeed or fail.
+    /// Complete or reject a step that is waiting for a callback.
     Answer(Reply),
 }
 
-/// A pipeline's file.
+/// Arguments that select a pipeline file.
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct File {
-    /// The file.
+    /// The pipeline file.
     #[arg(value_name = "FILE", default_value = "pipeline.toml")]
     path: PathBuf,
-    /// Change a value of the file, such as `--set steps.train.run.gpus=1`. May be repeated.
+    /// Override a value in the file, such as `--set steps.train.run.gpus=1`. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
 }
 
-/// `cluster pipeline run`.
+/// Arguments of `cluster pipeline run`.
 #[derive(Debug, Default, Args)]
 pub struct Start {
     /// The file, or the name of a saved pipeline.
     #[arg(value_name = "FILE|NAME", default_value = "pipeline.toml")]
     pipeline: String,
-    /// Change a value of the file, such as `--set steps.train.run.gpus=1`. May be repeated.
+    /// Override a value in the file, such as `--set steps.train.run.gpus=1`. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
     /// The value of a parameter. May be repeated.
     #[arg(long, short, value_name = "NAME=VALUE")]
     param: Vec<String>,
-    /// Run only these steps. Those before them get their results from an earlier run.
+    /// Run only these steps, reusing the upstream steps' results from an earlier run.
     #[arg(long, value_name = "STEP", value_delimiter = ',')]
     only: Vec<String>,
-    /// That earlier run [default: the latest].
+    /// The run whose results --only reuses [default: the latest].
     #[arg(long, value_name = "RUN", requires = "only")]
     reuse: Option<String>,
     /// Run every step, even if the cache has its result.
     #[arg(long)]
     fresh: bool,
-    /// Most steps that run at the same time [default: `parallel` of the file, or no limit].
+    /// The maximum number of concurrent steps [default: the file's `parallel`, or no limit].
     #[arg(long, value_name = "N")]
     parallel: Option<u32>,
     /// Do not wait for the run.
     #[arg(long, short, conflicts_with = "local")]
     detach: bool,
-    /// Run it on this machine without a cluster. Its files and its cache are in `.cohort/runs/NAME`, or in the folder given
-    /// with --dir.
+    /// Run on this machine without a cluster. Files and the cache go to `.cohort/runs/NAME`, or to
+    /// the --dir folder.
     #[arg(long)]
     local: bool,
 }
 
-/// `cluster pipeline answer`.
+/// Arguments of `cluster pipeline answer`.
 #[derive(Debug, Args)]
 pub struct Reply {
     /// The id of the run, the name of a pipeline for its latest run, or the token of the callback.
     run: String,
-    /// The step [default: the only one that waits].
+    /// The step [default: the only waiting step].
     step: Option<String>,
     /// A value that the step asks for. May be repeated.
     #[arg(long, value_name = "NAME=VALUE", conflicts_with = "reject")]
     output: Vec<String>,
-    /// Let the step fail.
+    /// Fail the step.
     #[arg(long)]
     reject: bool,
-    /// Why. It is recorded with your name.
+    /// The reason, which is recorded with your name.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
 }
@@ -178,20 +179,22 @@ pub async fn execute(global: &Global, command: PipelineCommand) -> Result<()> {
     }
 }
 
-/// What `cluster submit` does with a pipeline's file.
+/// Runs `cluster submit` for a pipeline file.
 pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     if args.experiment.is_some() {
         return Err(CliError::usage(
             "--experiment: each step of a pipeline names its own experiment",
         ));
     }
+
     let (pipeline, overrides) =
         (args.job.path.to_string_lossy().into(), args.job.overrides.clone());
     let (local, detach) = (args.local, !args.local && !args.follow);
     run(global, &Start { pipeline, overrides, local, detach, ..Start::default() }).await
 }
 
-/// A run of a file, which is saved, or of a saved pipeline. `parameters`: `NAME=VALUE`.
+/// Builds the child record that starts a pipeline run. `pipeline` is a saved pipeline's name, or a
+/// file, which is saved first. Each of `parameters` has the form `NAME=VALUE`.
 pub async fn child(
     global: &Global,
     pipeline: &str,
@@ -207,11 +210,12 @@ pub async fn child(
     ))
 }
 
-/// `None`: it is the name of a saved pipeline.
+/// Reads `pipeline` as a file. Returns `None` if it is the name of a saved pipeline instead.
 async fn read(global: &Global, pipeline: &str, overrides: &[String]) -> Result<Option<Checked>> {
     if Path::new(pipeline).is_file() || pipeline.parse::<Name>().is_err() {
         return file::read(global, Path::new(pipeline), overrides).await.map(Some);
     }
+
     match overrides {
         [] => Ok(None),
         _ => {
@@ -236,7 +240,8 @@ fn pairs(option: &str, texts: &[String]) -> Result<BTreeMap<String, Value>> {
     texts.iter().map(pair).collect()
 }
 
-/// Warns of parameters that name a file of the current folder, which the steps of this pipeline would not find.
+/// Warns about parameters that name a file in the current folder, because steps resolve paths
+/// against the pipeline's folder and would not find it.
 fn warn_of_paths(file: &Path, parameters: &[String]) {
     let folder = file.parent().unwrap_or(Path::new(""));
     for (name, value) in parameters.iter().filter_map(|it| it.split_once('=')) {
@@ -256,17 +261,19 @@ async fn run(global: &Global, args: &Start) -> Result<()> {
     let global = &Global { is_local: args.local, ..global.clone() };
     let checked = read(global, &args.pipeline, &args.overrides).await?;
     if let Some(checked) = &checked {
-        // Before it replaces what was saved.
+        // Check the parameters before the file replaces the saved pipeline.
         let parameters = &checked.spec.definition.parameters;
         pipeline::parameters(parameters, &pairs("--param", &args.param)?)
             .map_err(CliError::usage)?;
         warn_of_paths(Path::new(&args.pipeline), &args.param);
     }
+
     if !args.local {
         let client = connect(global).await?;
         let id = start(global, &client, checked.as_ref(), args).await?;
         return attend(global, &client, &id, args.detach).await;
     }
+
     let name = checked.as_ref().map_or(args.pipeline.as_str(), |checked| checked.name.as_str());
     let dir = global.dir.clone().unwrap_or_else(|| Path::new(DIR_DEFAULT).join("runs").join(name));
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
@@ -274,16 +281,19 @@ async fn run(global: &Global, args: &Start) -> Result<()> {
         EmbeddedOptions::local(global, dir.clone(), load_config(global)?, cores.max(LOCAL_SLOTS));
     let mut global = global.clone();
     (global.dir, global.config) = (Some(dir.clone()), None);
+
     Embedded::run(options, &mut Signals::new()?, async |_, client, signals| {
         let id = start(&global, &client, checked.as_ref(), args).await?;
         if !global.json {
             eprintln!("started run `{id}`; other commands need --dir {}", dir.display());
         }
+
         let mut watching = std::pin::pin!(watch(&global, &client, &id));
         tokio::select! {
             ended = &mut watching => return ended,
             () = signals.wait() => eprintln!("stopping; press Ctrl-C again to exit without waiting"),
         }
+
         let stop = Command::Stop { kind: KIND_PIPELINE_RUN.into(), name: id.clone() };
         client.execute::<Recorded<IgnoredAny>>(&stop).await?;
         signals.or_exit(watching).await
@@ -291,7 +301,8 @@ async fn run(global: &Global, args: &Start) -> Result<()> {
     .await
 }
 
-/// Saves a file, and starts a run that takes nothing from the cache. `param`: `NAME=VALUE`. Returns its id.
+/// Saves a pipeline file and starts a run that bypasses the cache. Each of `parameters` has the
+/// form `NAME=VALUE`. Returns the run id.
 pub async fn start_fresh(
     global: &Global,
     client: &ClusterClient,
@@ -302,7 +313,7 @@ pub async fn start_fresh(
     start(global, client, Some(&checked), &Start { param, fresh: true, ..Start::default() }).await
 }
 
-/// Returns the id of the new run.
+/// Starts a run, saving `validated` first if present. Returns the run id.
 async fn start(
     global: &Global,
     client: &ClusterClient,
@@ -313,11 +324,13 @@ async fn start(
         Some(checked) => save(global, checked).await?,
         None => client.record::<Pipeline>(&args.pipeline).await?,
     };
+
     if args.local {
         let steps = pipeline.spec.definition.steps.iter();
         let steps = steps.filter(|step| args.only.is_empty() || args.only.contains(&step.name));
         needs::admit(&Vec::from_iter(steps)).await?;
     }
+
     let reuse = match &args.reuse {
         None if !args.only.is_empty() => {
             let latest = runs(client, Some(pipeline.name.as_str()), RUNS_SHOWN).await?;
@@ -328,6 +341,7 @@ async fn start(
                 needed
                     .all(|name| run.status.steps.get(*name).is_some_and(|it| it.state.is_success()))
             };
+
             let mut found = None;
             for entry in latest {
                 let run = client.record::<PipelineRun>(&entry.envelope.id).await?;
@@ -340,6 +354,7 @@ async fn start(
         }
         reuse => reuse.clone(),
     };
+
     let spec = RunSpec {
         revision: Some(pipeline.revision).filter(|_| checked.is_some()),
         parameters: pairs("--param", &args.param)?,
@@ -352,13 +367,14 @@ async fn start(
     Ok(client.applied::<PipelineRun>(spec.start()).await?.id)
 }
 
-/// Follows a run, or says how to.
+/// Follows a run's progress. With `detach`, only prints how to follow it.
 async fn attend(global: &Global, client: &ClusterClient, id: &str, detach: bool) -> Result<()> {
     if detach {
         let document = json!({ "run": id, "state": Phase::Running });
         output::result(global, &document, &format!("started run `{id}`; {}", continues(id)));
         return Ok(());
     }
+
     let mut signals = Signals::new()?;
     if !global.json {
         eprintln!("started run `{id}`");
@@ -373,13 +389,13 @@ fn continues(id: &str) -> String {
     format!("`cluster follow {id}` shows its progress, `cluster stop {id}` stops it")
 }
 
-/// Ends this process after Ctrl-C, but not the run.
+/// Exits this process after Ctrl-C, while the run continues on the cluster.
 pub fn leave(id: &str) -> ! {
     eprintln!("\nrun `{id}` continues: {}", continues(id));
     std::process::exit(EXIT_INTERRUPTED)
 }
 
-/// The latest runs, the newest first.
+/// Returns the latest runs, newest first.
 async fn runs(client: &ClusterClient, pipeline: Option<&str>, most: u32) -> Result<Vec<Entry>> {
     let filter = pipeline.map(|name| Condition::new("pipeline", Operator::Equal, name));
     runs_where(client, filter, most).await
@@ -395,7 +411,7 @@ async fn runs_where(
     Ok(client.entries(&query).await?.0)
 }
 
-/// The run with this id, or the latest one of the pipeline with this name.
+/// Finds the run with this id, or the latest run of the pipeline with this name.
 async fn find_run(client: &ClusterClient, name: &str) -> Result<RecordOf<PipelineRun>> {
     let missing = match client.record::<PipelineRun>(name).await {
         Err(missing @ ClientError::NotFound(_)) => missing,
@@ -408,11 +424,12 @@ async fn find_run(client: &ClusterClient, name: &str) -> Result<RecordOf<Pipelin
 async fn list(global: &Global) -> Result<()> {
     let client = Reader::find(global).await?;
     let query = Query { kinds: vec![KIND_PIPELINE.into()], ..Query::default() };
+
     let (mut all, mut projects) = (Vec::new(), Vec::new());
     for listed in client.query_all::<RecordOf<Pipeline>>(query).await? {
         projects.push(listed.record.project().to_owned());
         let RecordOf::<Pipeline> { id, name, spec, status, revision, .. } = listed.record;
-        // With `Equal` it would be a name, which several projects can have.
+        // `Equal` would match by name, which several projects can share. `In` matches the id.
         let own = Condition::new("pipeline", Operator::In, vec![id]);
         let last = runs_where(&client, Some(own), 1).await?.pop();
         all.push(json!({
@@ -421,6 +438,7 @@ async fn list(global: &Global) -> Result<()> {
             "last_run": last.as_ref().map(|it| &it.envelope.id), "last_state": last.as_ref().map(|it| it.row.phase),
         }));
     }
+
     let row = |it: &Value| cells(it, &["pipeline", "steps", "saved_ms", "last_run", "last_state"]);
     let empty = "no pipelines yet; `cluster pipeline run pipeline.toml` saves and runs one";
     let header = ["pipeline", "steps", "saved", "last run", "state"];
@@ -447,8 +465,9 @@ async fn list_runs(global: &Global, pipeline: Option<&str>) -> Result<()> {
         waits.add_to(&mut document, kind, &envelope.id);
         document
     }));
+
     let row = |it: &Value| {
-        // Its end says what to do, so it is not cut off.
+        // The reason is not truncated, because it ends with advice on what to do.
         let reason = pipeline::text(&it["reason"]);
         [cells(it, &["run", "pipeline", "started_ms", "state"]), vec![reason]].concat()
     };
@@ -460,6 +479,7 @@ async fn list_runs(global: &Global, pipeline: Option<&str>) -> Result<()> {
         found.iter().map(|it| it.envelope.project()),
         "no runs yet",
     );
+
     if all.len() == RUNS_SHOWN as usize && !global.json {
         output::line(&format!("`cluster get {KIND_PIPELINE_RUN}` lists all runs"));
     }
@@ -482,11 +502,13 @@ async fn answer(global: &Global, args: Reply) -> Result<()> {
         Err(missing) if is_token && missing.class() == ExitClass::NotFound => args.run.clone(),
         found => token_of(found?, args.step.as_deref())?,
     };
+
     let (note, outputs) = (args.reason.unwrap_or_default(), pairs("--output", &args.output)?);
     let answer =
         Answer { failure: args.reject.then(|| note.clone()), outputs, note, ..Answer::default() };
     let apply = answer.to(token.parse()?);
     let Answer { run, step, .. } = client.applied::<PipelineAnswer>(apply).await?.spec;
+
     let verb = if args.reject { "rejected" } else { "answered" };
     let document = json!({ "run": run, "step": step, "rejected": args.reject });
     output::result(global, &document, &format!("{verb} step `{step}` of run `{run}`"));
@@ -497,6 +519,7 @@ fn token_of(run: RecordOf<PipelineRun>, step: Option<&str>) -> Result<String> {
     let waiting = run.status.steps.iter().filter(|(_, it)| it.state == StepState::Waiting);
     let names = Vec::from_iter(waiting.clone().map(|(name, _)| name.as_str())).join(", ");
     let mut meant = waiting.filter(|(name, _)| step.is_none_or(|step| step == *name));
+
     let id = &run.id;
     Err(match (meant.next(), meant.next()) {
         (Some((_, only)), None) => return Ok(only.token.clone().unwrap_or_default()),

@@ -1,17 +1,16 @@
-//! `cluster plan`: how to divide a job among ranks, before anything is started.
+//! `cluster plan`: recommends how to split a job across ranks, without starting anything.
 
 use api::job::{Parallel, Precision};
-use trainer::plan::{Cluster, Device, Plan, Plans, Workload, parameters};
-use trainer::{Pipeline, Times, simulate};
+use planner::{Cluster, Device, Pipeline, Plan, Plans, Times, Workload, parameters, simulate};
 
 use super::job_file::resolve_job;
 use crate::args::{Global, Plan as Args};
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// Most plans of a table.
+/// The maximum number of plans in a table.
 const ROWS_MAX: usize = 6;
-/// Most columns of a drawing.
+/// The maximum width of the schedule diagram.
 const COLUMNS_MAX: usize = 100;
 
 /// Compares the plans for a job and recommends one.
@@ -21,6 +20,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
         let text = format!("`{}` needs no plan: each rank is one instance", spec.algorithm);
         return Err(CliError::usage(text));
     }
+
     let work = Workload::of(&spec)?;
     let cluster = Cluster {
         hosts: args.hosts.get() as usize,
@@ -34,6 +34,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
         Ok(plan) => job_lines(&cluster, &plan.mesh.settings(&spec.parallel), work.precision)?,
         Err(_) => String::new(),
     };
+
     if global.json {
         output::json(&serde_json::json!({
             "job": spec.name,
@@ -59,6 +60,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
         output::count(cluster.ranks(), "rank"),
         output::count(cluster.hosts, "host"),
     ));
+
     if let Some(given) = given.filter(|given| best.as_ref().ok() != Some(&given)) {
         table(&[given], "as in the job file");
     }
@@ -69,6 +71,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
         let why = if best.is_ok() { "faster, but not possible" } else { "not possible" };
         table(&plans.impossible, why);
     }
+
     if !cluster.device.is_cpu {
         output::line(&format!(
             "The times are estimates from the data sheet of the {}, with resources.precision = \"{}\". Cohort has \
@@ -92,6 +95,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
             lanes = work.lanes
         ));
     }
+
     let best = best?;
     output::line(&format!("for {}:\n\n{lines}", args.job.path.display()));
     if best.mesh.pipeline > 1 {
@@ -120,6 +124,7 @@ fn table(plans: &[Plan], title: &str) {
         row.extend(plan.problem.as_ref().map(ToString::to_string));
         row
     };
+
     let mut header = vec![
         "data",
         "pipeline",
@@ -137,7 +142,7 @@ fn table(plans: &[Plan], title: &str) {
     output::line("");
 }
 
-/// "7.5 billion".
+/// Formats a large count, such as "7.5 billion".
 fn large(number: f64) -> String {
     match number {
         1e9.. => format!("{:.1} billion", number / 1e9),
@@ -145,19 +150,20 @@ fn large(number: f64) -> String {
     }
 }
 
-/// The name of a setting in job.toml.
+/// Returns a setting's value as it is spelled in job.toml.
 fn name(setting: &impl serde::Serialize) -> String {
     let value = serde_json::to_value(setting).unwrap_or_default();
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// The lines of a job file, without those that are the default.
+/// Formats the job file sections for a plan, omitting default values.
 fn job_lines(cluster: &Cluster, settings: &Parallel, precision: Precision) -> Result<String> {
     let table = |parallel: &Parallel| {
         toml::Table::try_from(parallel).or_internal("cannot write the settings")
     };
     let (mut settings, defaults) = (table(settings)?, table(&Parallel::default())?);
     settings.retain(|key, value| defaults.get(key) != Some(value));
+
     let device = if cluster.device.is_cpu { "cpu" } else { "cuda" };
     let ranks = cluster.ranks();
     let parallel =
@@ -169,13 +175,14 @@ fn job_lines(cluster: &Cluster, settings: &Parallel, precision: Precision) -> Re
     Ok(format!("[resources]\ndevice = \"{device}\"\n{precision}ranks = {ranks}\n{parallel}"))
 }
 
-/// Draws who computes what, as far as there is room.
+/// Draws the pipeline schedule, truncated to `MAX_DIAGRAM_COLUMNS`.
 fn draw(plan: &Plan, microbatches: usize) {
     let pipeline = Pipeline::new(plan.mesh.schedule, plan.mesh.pipeline, microbatches);
     let lists: Vec<_> = (0..pipeline.stages).map(|stage| pipeline.actions(stage)).collect();
     let times =
         Times { forward: 1.0, backward_input: 1.0, backward_weights: 1.0, communication: 0.0 };
     let Ok(timeline) = simulate(&pipeline, &lists, &times) else { return };
+
     output::line("Stages and microbatches (F: forward pass, B: backward pass):\n");
     for line in timeline.to_string().lines() {
         let shown: String = line.chars().take(COLUMNS_MAX).collect();

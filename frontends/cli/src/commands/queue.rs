@@ -1,4 +1,4 @@
-//! `cluster queue`: what waits and why, and what the projects use.
+//! `cluster queue`: shows which workloads are waiting and why, and each project's resource usage.
 
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ pub async fn show(global: &Global) -> Result<()> {
         output::json(&view);
         return Ok(());
     }
+
     let row = |it: &Waiting| {
         vec![
             it.position.to_string(),
@@ -32,6 +33,7 @@ pub async fn show(global: &Global) -> Result<()> {
     let header = ["place", "name", "project", "user", "priority", "waited", "why"];
     let if_empty = "nothing waits for a slot; `cluster jobs` shows what is starting or running";
     output::table(&header, view.waiting.iter().map(row).collect(), if_empty);
+
     if view.projects.iter().any(|it| it.project != DEFAULT_PROJECT || !it.quota.is_empty()) {
         let row = |it: &Share| {
             let numbers = [it.running.into(), it.waiting.into(), it.gpus as f64, it.cpus];

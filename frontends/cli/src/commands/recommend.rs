@@ -28,38 +28,38 @@ const REQUESTS_MIN: u64 = 100;
 pub struct Recommend {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS.
     model: String,
-    /// The time within which 99 % of the requests must be answered, such as 50ms.
+    /// The 99th percentile latency limit, such as 50ms.
     #[arg(long, value_name = "TIME")]
     p99: Option<Span>,
-    /// Requests per second [default: half of the most that each setting answers].
+    /// Requests per second [default: half of each setting's maximum throughput].
     #[arg(long, value_name = "NUMBER")]
     rate: Option<f64>,
-    /// A file with one request; give several to send them in turn [default: requests that an endpoint of the model has
-    /// captured, or a made-up one for a built-in model].
+    /// A file with one request; give several to send them in turn [default: requests captured by
+    /// one of the model's endpoints, or a synthetic one for a built-in model].
     #[arg(long, short, value_name = "FILE")]
     input: Vec<PathBuf>,
-    /// The type of the requests [default: by the name of the file].
+    /// The content type of the requests [default: inferred from the file name].
     #[arg(long, value_name = "TYPE", requires = "input")]
     content_type: Option<String>,
-    /// The numbers of replicas to try.
+    /// The replica counts to try.
     #[arg(long, value_name = "N,N", value_delimiter = ',', default_value = "1,2,4")]
     replicas: Vec<u32>,
-    /// The numbers of threads to try in each replica.
+    /// The thread counts per replica to try.
     #[arg(long, value_name = "N,N", value_delimiter = ',', default_value = "1,2")]
     threads: Vec<u32>,
-    /// The largest batches to try.
+    /// The maximum batch sizes to try.
     #[arg(long, value_name = "N,N", value_delimiter = ',', default_value = "1,32")]
     batch_max: Vec<u32>,
-    /// How long each setting gets the load.
+    /// How long to load-test each setting.
     #[arg(long, value_name = "TIME", default_value = "5s")]
     duration: Span,
     /// Draw the chart into this file (.svg or .png) instead of the terminal.
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// The name of the recommendation [default: that of the model, and a random number].
+    /// The name of the recommendation [default: the model's name with a random suffix].
     #[arg(long)]
     name: Option<Name>,
-    /// Print its name and return at once.
+    /// Print the recommendation's name and return without waiting.
     #[arg(long, short, conflicts_with = "plot")]
     detach: bool,
 }
@@ -71,12 +71,14 @@ pub async fn recommend(global: &Global, args: &Recommend) -> Result<()> {
     if let Some(folder) = folder.filter(|it| !it.as_os_str().is_empty() && !it.is_dir()) {
         return Err(CliError::usage(format!("--plot: there is no folder `{}`", folder.display())));
     }
+
     let (_, store, client) = Access::connected(global).await?;
     let model = models::deployable(global, &client, &args.model).await?;
     let samples = match args.input.as_slice() {
         [] => samples::usual(&client, &store, &model).await?,
         files => samples::of_files(files, args.content_type.as_deref())?,
     };
+
     let mut settings = Vec::new();
     for (&replicas, &threads) in
         args.replicas.iter().flat_map(|a| args.threads.iter().map(move |b| (a, b)))
@@ -84,6 +86,7 @@ pub async fn recommend(global: &Global, args: &Recommend) -> Result<()> {
         let with = |&most| Setting { replicas, threads, batch_max: Some(most), instance: None };
         settings.extend(args.batch_max.iter().map(with));
     }
+
     let Recommend { rate, p99, duration, .. } = *args;
     let spec = RecommendationSpec {
         model: model.to_string(),
@@ -96,10 +99,12 @@ pub async fn recommend(global: &Global, args: &Recommend) -> Result<()> {
         request: None,
     };
     spec.check().map_err(CliError::usage)?;
+
     let name = args.name.clone().map_or_else(|| named::after(&args.model, "load"), Ok)?;
     let apply =
         Apply { expected: Expected::Absent, ..Apply::new(Recommendation::NAME, name, json!(spec)) };
     let id = client.applied::<Recommendation>(apply).await?.id;
+
     let text = format!(
         "started recommendation `{id}`; `cluster follow {id}` shows its progress and result"
     );
@@ -126,6 +131,7 @@ pub async fn watch(
     let command = status.best.map(|best| {
         format!("cluster deploy {} {}", spec.model, status.tests[best].setting.options())
     });
+
     if global.json {
         output::json(
             &json!({ "name": id, "model": spec.model, "tests": status.tests, "best": status.best, "command": command }),
@@ -143,12 +149,14 @@ pub async fn watch(
     if !costs.is_empty() && (!global.json || target.file().is_some()) {
         target.show(&[chart(&spec, &status.tests, unit)])?;
     }
+
     follow::outcome_of(&ended)?;
     if costs.iter().any(|(_, _, found)| found.requests < REQUESTS_MIN) {
         eprintln!(
             "warning: a test had fewer than {REQUESTS_MIN} requests, so its 99th percentile is a guess: give a longer --duration"
         );
     }
+
     let hint = "try more replicas, or `cluster optimize` for a faster model";
     let command = command
         .ok_or_else(|| CliError::new(ExitClass::JobFailed, status.reason).with_hint(hint))?;
@@ -158,11 +166,12 @@ pub async fn watch(
     Ok(())
 }
 
-/// A line for each number of threads and size of batches, and one for the limit.
+/// Plots latency against cost, with one line per thread count and batch size, and one for the
+/// latency limit.
 fn chart(spec: &RecommendationSpec, tests: &[Test], unit: &str) -> Chart {
     let (mut lines, mut costs) = (Vec::<Line>::new(), Test::costs(tests).0);
     let point = |x, y| Point { x, y, precedes_gap: false };
-    costs.sort_by(|a, b| a.1.total_cmp(&b.1));
+    costs.sort_by(|(_, cost, _), (_, other_cost, _)| cost.total_cmp(other_cost));
     for (at, cost, found) in &costs {
         let Setting { threads, batch_max, .. } = tests[*at].setting;
         let batch = batch_max.map(|most| format!(", batches of {most}")).unwrap_or_default();
@@ -173,11 +182,13 @@ fn chart(spec: &RecommendationSpec, tests: &[Test], unit: &str) -> Chart {
             None => lines.push(Line { label, colour: lines.len(), points: vec![point] }),
         }
     }
+
     if let Some(limit) = spec.p99 {
         let ends = costs.first().into_iter().chain(costs.last());
-        let points = ends.map(|end| point(end.1, limit.0.as_secs_f64() * 1e3)).collect();
+        let points = ends.map(|(_, cost, _)| point(*cost, limit.0.as_secs_f64() * 1e3)).collect();
         lines.push(Line { label: "limit".into(), colour: lines.len(), points });
     }
+
     let title = "99th percentile of the latency, in ms".to_owned();
     Chart::new(title, unit.into(), (Scale::Linear, Scale::Logarithmic), lines)
 }

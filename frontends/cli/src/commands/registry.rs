@@ -24,25 +24,25 @@ use crate::output;
 pub struct Register {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
-    /// The group that gets it as its next version. It is created if there is none.
+    /// The group in which to register the model as a new version. Created if necessary.
     #[arg(long, value_name = "NAME")]
     pub group: Name,
-    /// Any text about this version.
+    /// A description of this version.
     #[arg(long, value_name = "TEXT")]
     pub description: Option<String>,
-    /// A metric, besides those of its training; can be repeated.
+    /// A metric to record in addition to the training metrics; can be repeated.
     #[arg(long, value_name = "NAME=NUMBER", value_parser = pair)]
     pub metric: Vec<(String, String)>,
-    /// Any fact about it; can be repeated.
+    /// A metadata entry; can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub metadata: Vec<(String, String)>,
-    /// Move this alias to it; can be repeated.
+    /// Move this alias to the new version; can be repeated.
     #[arg(long)]
     pub alias: Vec<String>,
-    /// Approve it at once.
+    /// Approve the new version immediately.
     #[arg(long)]
     pub approve: bool,
-    /// Why it is approved.
+    /// The reason for the approval.
     #[arg(long, value_name = "TEXT", requires = "approve")]
     pub reason: Option<String>,
     /// From now on, only approved versions of the group can be deployed or used for a transform.
@@ -55,7 +55,7 @@ pub struct Register {
 pub struct Review {
     /// The version, as NAME:VERSION, NAME@ALIAS, or NAME for the newest one.
     pub model: String,
-    /// Why. It is recorded with your name and the time.
+    /// The reason, which is recorded with your name and the time.
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
 }
@@ -65,7 +65,7 @@ pub struct Review {
 pub struct Alias {
     /// The version, as NAME:VERSION, NAME@ALIAS, or NAME for the newest one.
     pub model: String,
-    /// The alias, such as `champion`. Another version of the group loses it.
+    /// The alias, such as `champion`. If another version in the group has it, it is moved.
     pub alias: String,
     /// Remove the alias from the group.
     #[arg(long)]
@@ -75,23 +75,23 @@ pub struct Alias {
 /// Arguments of `cluster model-group`.
 #[derive(Debug, Args)]
 pub struct Group {
-    /// The name of the group, which is that of its versions.
+    /// The name of the group, which its versions share.
     pub name: Name,
-    /// Whether only approved versions can be deployed or used for a transform [default: false at first, else
-    /// unchanged].
+    /// Whether only approved versions can be deployed or used for a transform [default: false for a
+    /// new group, otherwise unchanged].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub require_approval: Option<bool>,
-    /// Any text about the group.
+    /// A description of the group.
     #[arg(long, value_name = "TEXT")]
     pub description: Option<String>,
 }
 
-/// The options in a table `[register]`. `origin`: where it is, for messages.
+/// Parses a `[register]` table. `origin` locates the table in error messages.
 pub fn of_table(origin: &str, table: &toml::Table) -> Result<Register> {
     table::with_model(origin, "register", table)
 }
 
-/// What a step of a pipeline asks for. The leader looks for the model.
+/// Builds the pipeline step that registers a model. The leader resolves the model's name.
 pub fn step(args: &Register) -> Child {
     Child::Record(request(args, args.model.clone(), true))
 }
@@ -116,6 +116,7 @@ pub async fn register(global: &Global, args: &Register) -> Result<()> {
     let client = connect(global).await?;
     let from = models::to_register(global, &client, &args.model, &args.group).await?;
     let version = client.applied::<Model>(request(args, from.to_string(), false)).await?;
+
     let group = client.group_of(&version.name).await?;
     let next = match (args.approve, group.is_some_and(|it| it.spec.requires_approval)) {
         (true, _) => ", and approved it".to_owned(),
@@ -133,6 +134,7 @@ pub async fn review(global: &Global, args: &Review, approval: Approval) -> Resul
     let edit = Edit::review(approval, args.reason.as_deref().unwrap_or_default());
     let version = client.edit_model(&id, edit).await?;
     print(global, &client, &version, &format!("{approval} `{id}`")).await?;
+
     for endpoint in model::serving(&version).iter().filter(|_| approval == Approval::Rejected) {
         eprintln!(
             "warning: endpoint `{endpoint}` still serves it; `cluster rollback {endpoint}` returns to the model before"
@@ -150,8 +152,10 @@ pub async fn alias(global: &Global, args: &Alias) -> Result<()> {
     if id != named.id && args.model != named.name.as_str() {
         return Err(CliError::usage(format!("`{aliased}` means `{id}`, not `{}`", named.id)));
     }
+
     let edit = Edit { aliases: [(args.alias.clone(), !args.remove)].into(), ..Edit::default() };
     let version = client.edit_model(&id, edit).await?;
+
     let text = match args.remove {
         true => format!("`{aliased}` no longer means `{id}`"),
         false => format!("`{aliased}` now means `{id}`"),
@@ -166,10 +170,12 @@ pub async fn group(global: &Global, args: &Group) -> Result<()> {
         Some(known) => (known.spec, Expected::Revision(known.revision)),
         None => (ModelGroupSpec::default(), Expected::Absent),
     };
+
     spec.requires_approval = args.require_approval.unwrap_or(spec.requires_approval);
     spec.description = args.description.clone().unwrap_or(spec.description);
     let group =
         client.apply::<ModelGroup>(args.name.clone(), &spec, BTreeMap::new(), expected).await?;
+
     let document = json!({
         "name": group.name,
         "title": group.spec.title,

@@ -15,18 +15,19 @@ use crate::output;
 /// `cluster token …`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// List the tokens by number, with the hosts that still have a former one.
+    /// List the tokens by number, with the hosts that still use a previous one.
     List,
-    /// Make a new token, and save it here and on the coordinators. The former one works until it is retired, and is kept
-    /// for older backups.
+    /// Create a new token, and save it here and on the coordinators. The previous token works until
+    /// it is retired, and is kept for older backups.
     Renew {
-        /// Save it in this file [default: the token file of this host].
+        /// Save the token in this file [default: this host's token file].
         #[arg(long, short, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Stop accepting the former tokens.
+    /// Stop accepting the previous tokens.
     Retire {
-        /// Also if coordinators or workers still have one. They are cut off.
+        /// Retire tokens even if coordinators or workers still use them, which cuts those hosts
+        /// off.
         #[arg(long)]
         force: bool,
     },
@@ -35,19 +36,22 @@ pub enum TokenCommand {
 /// `cluster signing-key …`.
 #[derive(Debug, Subcommand)]
 pub enum SigningKeyCommand {
-    /// List the signing keys by number, with the users' keys and programs that still need a former one.
+    /// List the signing keys by number, with the user keys and programs that still need a previous
+    /// one.
     List,
-    /// Make a new signing key. What a former one has signed works until that is retired.
+    /// Create a new signing key. Credentials signed with a previous key work until that key is
+    /// retired.
     Renew,
-    /// Stop accepting what the former signing keys have signed.
+    /// Stop accepting credentials signed with the previous keys.
     Retire {
-        /// Also if users' keys or running programs need one. Those keys are revoked, and the programs lose their credentials.
+        /// Retire keys even if user keys or running programs need them. Those user keys are
+        /// revoked, and the programs lose their credentials.
         #[arg(long)]
         force: bool,
     },
 }
 
-/// Runs a command about the token.
+/// Runs a `cluster token` subcommand.
 pub async fn token(global: &Global, command: TokenCommand) -> Result<()> {
     let (step, file) = match command {
         TokenCommand::List => (Step::List, None),
@@ -57,7 +61,7 @@ pub async fn token(global: &Global, command: TokenCommand) -> Result<()> {
     take(global, Subject::Token, step, file).await
 }
 
-/// Runs a command about the signing keys.
+/// Runs a `cluster signing-key` subcommand.
 pub async fn signing_key(global: &Global, command: SigningKeyCommand) -> Result<()> {
     let step = match command {
         SigningKeyCommand::List => Step::List,
@@ -79,10 +83,11 @@ fn row(one: &Numbered) -> Vec<String> {
 
 async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBuf>) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
-    // Before a coordinator on this host replaces it.
+    // Read the token now, before a coordinator on this host replaces it.
     let (former, client) = (access.token()?, client.in_project(""));
     let Answer { all, token, is_half_retired } =
         client.execute(&Command::Renewal { subject, step }).await?;
+
     let (noun, command) = (subject.noun(), subject.command());
     let number = all.iter().rfind(|it| it.state == State::Current).map_or(0, |it| it.number);
     let (mut saved, mut document) = (String::new(), json!({ "current": number, "all": all }));
@@ -100,6 +105,7 @@ async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBu
         );
         document["former_token_file"] = json!(kept.to_string_lossy());
     }
+
     let text = match step {
         Step::List => None,
         Step::Renew => Some(format!(
@@ -112,6 +118,7 @@ async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBu
         Some(text) => output::result(global, &document, &text),
         None => output::list(global, &all, &["number", "state", "since", "needed by"], row, ""),
     }
+
     let is_first_retired = all.first().is_some_and(|it| it.state == State::Retired);
     match (is_half_retired, subject == Subject::Token, is_first_retired) {
         (false, ..) => {}

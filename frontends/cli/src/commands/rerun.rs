@@ -22,7 +22,8 @@ use crate::follow::follow;
 use crate::output;
 use crate::signals::Signals;
 
-/// How long this process looks at the data. The worker does so for as long as the run lasts.
+/// How long the CLI spends checking the data for changes. The worker can take as long as the run
+/// lasts.
 const CHECK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Arguments of `cluster rerun`.
@@ -34,7 +35,7 @@ pub struct Rerun {
     /// SageMaker's hyperparameters, or set `environment.NAME`. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
-    /// The name of the new run. The default is the original's with `-rerun-` and a random number.
+    /// The name of the new run [default: the original's name, `-rerun-` and a random suffix].
     #[arg(long)]
     name: Option<String>,
     /// The experiment of the new run. The default is the original's.
@@ -54,6 +55,7 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
         None => client.experiment(&original.experiment).await?.title,
     };
     let wish = Wish { original: &original, name, experiment, overrides: &args.overrides };
+
     let (mut warnings, mut has_links) = (Warnings::default(), false);
     let spec: Spec = match &original.workload {
         Some((Spec::Job(job), status)) => {
@@ -77,10 +79,12 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
                 .with_hint("start the program with `cluster run`, and its runs can be repeated"));
         }
     };
+
     let submitted = client.submit(&spec).await?;
     let (name, id) = (spec.name().as_str(), format!("@{}", submitted.id));
     warnings.tell(has_links.then(|| where_files_go(submitted.id.as_str())));
     warnings.tell(check_data(&spec, &access, &section).await);
+
     let repeats = format!("`{name}` repeats `{}`", original.id);
     if !args.follow {
         let document = json!({
@@ -94,6 +98,7 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
         output::result(global, &document, &text);
         return Ok(());
     }
+
     if !global.json {
         eprintln!("{repeats}");
     }
@@ -102,27 +107,31 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
         warnings.tell_changes(&client, &id).await?;
         return submit::conclude(global, name, &status, &access).await;
     };
+
     let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
     let ended = run::follow(global, &client, &started, &mut Signals::new()?, can_continue).await?;
     warnings.tell_changes(&client, &id).await?;
     run::conclude(global, spec.name(), None, ended)
 }
 
-/// Says which data have changed, as far as this machine can see that.
+/// Returns a warning for each data channel that has changed since the original run, or that this
+/// machine cannot check.
 async fn check_data(spec: &Spec, access: &Access, section: &StoreSection) -> Vec<String> {
     let Some(repeated) = spec.origin().and_then(|it| it.repeats.as_ref()) else {
         return Vec::new();
     };
+
     let (channels, selections) = match spec {
         Spec::Job(job) => (job.channel_uris(), job.selections()),
         Spec::Command(command) => (command.channels.clone(), command.selections.clone()),
         Spec::Replicas(_) => Default::default(),
     };
+
     let (deadline, mut sentences) = (Instant::now() + CHECK_PATIENCE, Vec::new());
     for (name, uri) in channels.iter().filter(|(name, _)| repeated.data.contains_key(*name)) {
         let digest =
             store::digest_channel(uri.clone(), selections.get(name).cloned(), section.clone());
-        // The hosts of another cluster may have other files at the same path.
+        // A remote cluster's hosts may have different files at the same path.
         let found = match access.is_here() || is_object(uri) {
             true => timeout_at(deadline, digest).await.ok().and_then(|found| found.ok()),
             false => None,
@@ -135,10 +144,11 @@ async fn check_data(spec: &Spec, access: &Access, section: &StoreSection) -> Vec
             )),
         });
     }
+
     sentences
 }
 
-/// The differences from the original that were already printed.
+/// The warnings printed so far about differences from the original run.
 #[derive(Default)]
 struct Warnings(Vec<String>);
 
@@ -152,7 +162,7 @@ impl Warnings {
         }
     }
 
-    /// Those that the worker has found.
+    /// Prints the differences that the worker found.
     async fn tell_changes(&mut self, client: &ClusterClient, id: &str) -> Result<()> {
         self.tell(client.run(id).await?.changes());
         Ok(())

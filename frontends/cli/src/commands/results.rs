@@ -1,4 +1,4 @@
-//! The importances and ROC curves that a program has stored with its model, as fields for `--json`.
+//! Adds the feature importances and ROC curves stored with a model to `--json` output.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::error::Result;
 
 const FILE: &str = "pictures.json";
 const BYTES_MAX: u64 = 32 << 20;
-/// The commands that show them also work on a machine that cannot reach the store.
+/// Limits the wait for the store, so that commands still work on a machine that cannot reach it.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 fn fields(json: &[u8]) -> Map<String, Value> {
@@ -23,13 +23,14 @@ fn fields(json: &[u8]) -> Map<String, Value> {
     let bars = of_type("bars").filter(is_importance).filter_map(|it| it["bars"].as_array());
     let importances = bars.flatten().map(|bar| json!({ "feature": bar[0], "share": bar[1] }));
     let roc = of_type("roc").map(|it| json!({ "title": it["title"], "curves": it["curves"] }));
+
     let all = [("importances", Vec::from_iter(importances)), ("roc", Vec::from_iter(roc))];
     let found = all.into_iter().filter(|(_, list)| !list.is_empty());
     found.map(|(name, list)| (name.to_owned(), list.into())).collect()
 }
 
 async fn stored(global: &Global, key: &str) -> Result<Map<String, Value>> {
-    let section = Access::find(global)?.1;
+    let (_, section) = Access::find(global)?;
     let store = Store::open(&section, &section.uri)?;
     let tree = Tree::of_model(&store, key).await?;
     let Some((_, file)) = tree.files().find(|(path, _)| *path == FILE) else {
@@ -38,7 +39,8 @@ async fn stored(global: &Global, key: &str) -> Result<Map<String, Value>> {
     Ok(fields(&store.get_bounded(&file.key, BYTES_MAX).await?))
 }
 
-/// Adds those of the model at a key of the store. `folder`: where a local run has left its files.
+/// Adds the chart data of the model stored at `key` to `document`. For a local run, `folder` holds
+/// the model's files instead.
 pub(super) async fn add_results(
     global: &Global,
     document: &mut Value,
@@ -51,12 +53,13 @@ pub(super) async fn add_results(
                 Ok(found) => found.map_err(|error| error.message().to_owned()),
                 Err(_) => Err("the store does not answer".to_owned()),
             };
-            why.unwrap_or_else(|why| {
-                eprintln!("note: the model's importances and ROC curves cannot be read: {why}");
+            why.unwrap_or_else(|reason| {
+                eprintln!("note: the model's importances and ROC curves cannot be read: {reason}");
                 Map::new()
             })
         }
     };
+
     for (name, value) in found {
         document[name] = value;
     }

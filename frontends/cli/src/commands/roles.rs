@@ -1,4 +1,4 @@
-//! `cluster coordinator` and `cluster worker`: run one role of a cluster of several hosts,
+//! `cluster coordinator` and `cluster worker`: each runs one role in a multi-host cluster,
 //! configured by cluster.toml.
 
 use std::path::Path;
@@ -35,6 +35,7 @@ fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
         return Err(CliError::usage(format!("`cluster {role}` needs --config cluster.toml"))
             .with_hint("`cluster up` runs a cluster on this machine without a configuration"));
     }
+
     die_with_replay()?;
     let config = load_config(global)?;
 
@@ -48,9 +49,9 @@ fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
 /// How long to wait for the store when its encryption key is checked.
 const KEY_WAIT: Duration = Duration::from_secs(10);
 
-/// Returns an error if the store is encrypted with another key than this worker's. Otherwise the
-/// worker's ranks would fail later, when all ranks of their job have started. If the store does not
-/// answer, there is only a warning, because it may answer later.
+/// Fails if the store's encryption key differs from this worker's. Otherwise the worker's ranks
+/// would fail later, once their whole job has started. An unresponsive store only causes a warning,
+/// because it may respond later.
 async fn check_store_key(config: &ClusterConfig) -> Result<()> {
     let store = Store::open(&config.store, &config.store.uri)?;
     let awaited = format!("the store {} to answer", config.store.uri);
@@ -65,7 +66,8 @@ async fn check_store_key(config: &ClusterConfig) -> Result<()> {
     Ok(())
 }
 
-/// A relative `cluster.dir` depends on where the server starts, so the operator must see which folder it is.
+/// Logs the absolute state folder, because a relative `cluster.dir` depends on where the server
+/// starts.
 fn log_state_folder(folder: &Path) {
     let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
     let state = if folder.exists() { "the existing state" } else { "an empty state" };
@@ -81,11 +83,13 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
         config.coordinator.node = NodeId(node);
         config.validate()?;
     }
+
     let keys = store::SigningKeys::of_token(read_token(&config.cluster.token_file)?);
     make_private_folder(&config.cluster.dir)?;
     log_state_folder(&config.cluster.dir.join(format!("raft/{}", config.coordinator.node)));
     info!(target: "status", "waiting for the store {} to pass a write test", config.store_uri());
     probe_store(&config).await?;
+
     let shutdown = stop_on_signal()?;
     let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &keys)?;
     let validate = Arc::new(validate_job);
@@ -106,7 +110,8 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     worker::keep_heap_small();
     let mut config = required_config(global, "worker")?;
     args.prices.apply(&mut config.worker);
-    // COHORT_PROJECT is for the commands of whoever owns the shell, and must not bind a worker.
+    // Only an explicit --project binds a worker. COHORT_PROJECT is meant for the user's own
+    // commands.
     if std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project")) {
         config.worker.project.clone_from(&global.project);
     }
@@ -114,6 +119,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     config.worker.labels.extend(args.label.iter().cloned());
     api::queue::check_labels(&config.worker.labels).map_err(CliError::usage)?;
     config.store.uri = config.store_uri();
+
     let coordinators = config.coordinator.addresses();
     if config.worker.data_address.is_none() {
         let known = AddressBook::new(&config.cluster.dir, &coordinators).addresses();
@@ -122,15 +128,18 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         config.validate()?;
     }
     probe_data_plane(&config)?;
+
     let token = read_token(&config.cluster.token_file);
-    // A worker with short-lived keys gets them only when it runs.
+    // A worker with short-lived store keys receives them only once it is running.
     if !token.as_ref().is_ok_and(|token| worker::has_issued_keys(token, &config.store.s3)) {
         check_store_key(&config).await?;
     }
+
     let token = token?;
     let own = store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
     let configured = own.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
     let name = worker_name(args.name.as_deref(), &configured)?;
+
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
     let slots = args.slots.unwrap_or(config.worker.slots);
     let options = WorkerOptions {
@@ -146,17 +155,19 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         config,
         is_temporary: false,
     };
+
     log_state_folder(&options.dir);
     let shutdown = stop_on_signal()?;
     Ok(Worker::run(options, shutdown).await?)
 }
 
-/// The name from the command line, from cluster.toml or from the host. In the host's name, invalid
-/// characters are replaced by `-`.
+/// Returns the worker name from the command line, from cluster.toml, or else from the hostname with
+/// invalid characters replaced by `-`.
 pub(super) fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
     if let Some(name) = given.or(Some(configured)).filter(|name| !name.is_empty()) {
         return Ok(name.parse()?);
     }
+
     let host = read_text(Path::new("/proc/sys/kernel/hostname")).map_err(|e| {
         CliError::usage(format!("cannot read the name of this host: {e}"))
             .with_hint("give the worker a name with --name")
@@ -177,6 +188,7 @@ fn stop_on_signal() -> Result<CancellationToken> {
     let shutdown = CancellationToken::new();
     let mut signals = Signals::new()?;
     let cancel = shutdown.clone();
+
     tokio::spawn(async move {
         signals.wait().await;
         cancel.cancel();

@@ -20,7 +20,7 @@ use api::{Name, Secret};
 use client::ClusterClient;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_stream::StreamExt;
-use worker::ExecPlan;
+use worker::Executor;
 
 pub use self::file::{command_in, of_file, of_table};
 pub(super) use self::spec::secret;
@@ -44,6 +44,7 @@ pub async fn run(global: &Global, args: &Run, resume: bool) -> Result<()> {
             "--resume finds a run by its name: add --name NAME, or `name` in [run]",
         ));
     }
+
     let (mut spec, secrets) = read(args)?;
     let mut signals = Signals::new()?;
     let dir = local_run_folder(global, spec.name.as_str(), resume);
@@ -54,10 +55,11 @@ pub async fn run(global: &Global, args: &Run, resume: bool) -> Result<()> {
         let launcher = Launcher { global, access, client };
         match args.name {
             Some(_) => launcher.launch(spec.into(), resume, Some(signals)).await,
-            // No earlier run has a random name.
+            // A randomly named run has no earlier run to resume.
             None => launcher.submit(&spec.into()).await.map(Some),
         }
     };
+
     let status = if args.local {
         spec.shell = shell(args);
         let config = load_config(global)?;
@@ -85,16 +87,18 @@ pub async fn run(global: &Global, args: &Run, resume: bool) -> Result<()> {
         let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
         follow(global, &client, &Started::of(&launched), &mut signals, can_continue).await?
     };
-    // The next --resume reads the success from this folder, so it is kept as if --dir had named it.
+
+    // Keep the folder as if --dir had named it, so that the next --resume sees that the run
+    // succeeded.
     let global =
         &Global { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
     conclude(global, &spec.name, Some(&dir).filter(|_| args.local), status)
 }
 
-/// A command, and its secrets by their names.
+/// A command and its named secrets, which are not encrypted yet.
 type Unsealed = (CommandSpec, Vec<(String, Secret)>);
 
-/// Checks the options.
+/// Validates the arguments, builds the command and reads its secrets.
 pub(super) fn read(args: &Run) -> Result<Unsealed> {
     let spec = spec(args)?;
     let mut secrets = args.secret.iter().map(|text| secret(text)).collect::<Result<Vec<_>>>()?;
@@ -104,7 +108,7 @@ pub(super) fn read(args: &Run) -> Result<Unsealed> {
     Ok((spec, secrets))
 }
 
-/// Encrypts the secrets of a command, and sends its folder if the cluster is on other hosts.
+/// Encrypts a command's secrets, and uploads its folder if the cluster is remote.
 pub(super) async fn for_cluster(
     global: &Global,
     args: &Run,
@@ -120,13 +124,13 @@ pub(super) async fn for_cluster(
         let image = image.map(|image| folder.join(&image.name[2..]));
         let sent = source::send(global, folder, image.as_deref(), access, store).await?;
         spec.source = Some(sent);
-        spec.origin.git = worker::git_state(folder).await;
+        spec.origin.git = store::git_state(folder).await;
     }
     Ok(spec)
 }
 
-/// Prints where the results are, and exits with the exit code of the process that failed first. `dir`: the folder of a
-/// local run.
+/// Prints where the results are. Unless the run succeeded, exits with the code of the process that
+/// failed first. `local_dir` is set for a local run.
 pub(super) fn conclude(
     global: &Global,
     name: &Name,
@@ -148,13 +152,15 @@ pub(super) fn conclude(
         let _ = std::fs::remove_dir_all(dir);
         let _ = dir.ancestors().skip(1).take(2).try_for_each(std::fs::remove_dir);
     }
-    // Findings are in the log.
+
+    // Print only the rules that could not be evaluated. The others' findings are in the log.
     for verdict in status.rules.iter().filter(|it| it.state == api::rules::RuleState::Unjudged) {
         if !global.json {
             eprintln!("{}", worker::plain(&verdict.to_string()));
         }
     }
-    // Earlier generations have started again.
+
+    // Ignore failures from earlier generations, because the command has restarted since.
     let last = status.first_cause.filter(|failure| failure.generation == status.generation);
     let code = match (status.phase, last.map(|failure| failure.cause)) {
         (Phase::Succeeded, _) => return Ok(()),
@@ -163,13 +169,14 @@ pub(super) fn conclude(
         (Phase::Stopped, _) => EXIT_INTERRUPTED,
         _ => 1,
     };
+
     if !global.json {
         eprintln!("`{name}` {}", crate::follow::sentence(status.phase, &status.reason));
     }
     std::process::exit(code)
 }
 
-/// Whether a local run has succeeded and left nothing to look at.
+/// Returns whether a local run succeeded without saving any files.
 fn is_empty(dir: &Path, status: &JobStatus) -> bool {
     let entries = |path: PathBuf| path.read_dir().into_iter().flatten().flatten();
     let saved =
@@ -178,19 +185,19 @@ fn is_empty(dir: &Path, status: &JobStatus) -> bool {
         && saved.flat_map(|folder| entries(folder.path())).next().is_none()
 }
 
-/// Where the worker of a local run keeps the model with this key.
+/// Returns the folder in which a local run's worker keeps the model with this store key.
 pub(super) fn model_folder(dir: &Path, key: &str) -> PathBuf {
     let id = key.split('/').nth(1).unwrap_or_default();
     dir.join("worker-w1/runs").join(id).join("model")
 }
 
-/// `cluster exec`: fetches the data of a program, and becomes the program.
+/// `cluster exec`: downloads a program's data, then replaces this process with the program.
 pub fn exec() -> ExitCode {
-    let plan = match ExecPlan::read() {
+    let plan = match Executor::read() {
         Ok(plan) => plan,
         Err(error) => return not_started(&error, error.exit_code()),
     };
-    match trainer::localize_selected(&plan.channels, &plan.selections, &plan.store) {
+    match trainer::localize_selected(plan.channels(), plan.selections(), plan.store()) {
         Ok(channels) => {
             let error = plan.exec(&channels);
             not_started(&error, error.exit_code())
@@ -215,7 +222,7 @@ fn not_started(error: &dyn std::error::Error, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Asks on the terminal whether to stop a command. After another Ctrl-C it continues, too.
+/// Asks on the terminal whether to stop a command. A second Ctrl-C counts as "no".
 async fn wants_to_stop(name: &Name, signals: &mut Signals) -> bool {
     eprint!("\nstop `{name}`? [y/N] ");
     let (mut answer, mut input) = (String::new(), BufReader::new(tokio::io::stdin()));
@@ -225,13 +232,13 @@ async fn wants_to_stop(name: &Name, signals: &mut Signals) -> bool {
     }
 }
 
-/// A command whose output is printed.
+/// A submitted command whose output can be followed.
 pub(super) struct Started {
     name: Name,
-    /// Not its name, because another command may get the same one later.
+    /// The record id as `@ID`. The name is not enough, because a later command may reuse it.
     id: String,
     is_alone: bool,
-    /// The output of generations up to this one is known already.
+    /// Output from this generation (restart) and earlier ones is old, and is skipped.
     known: u64,
 }
 
@@ -251,15 +258,16 @@ impl Started {
         }
     }
 
-    /// The id of its record.
+    /// Returns the record id without the `@`.
     pub(super) fn id(&self) -> &str {
         self.id.trim_start_matches('@')
     }
 
-    /// A command that was started again. `found`: what it was before. `None`: it is no command.
+    /// Describes a restarted command, given its record from before the restart. Returns `None` if
+    /// the workload is not a command.
     pub(super) fn again(found: &Workload<Spec>) -> Option<Self> {
         let Spec::Command(spec) = &found.spec else { return None };
-        // What still ran may have printed more meanwhile.
+        // A generation that was still running may have printed more since then.
         let is_new = u64::from(!found.status.phase.is_terminal());
         Some(Self {
             name: found.name.clone(),
@@ -270,9 +278,11 @@ impl Started {
     }
 }
 
-/// Prints the output of a command until it has ended. The first Ctrl-C asks on a terminal whether to stop
-/// the command, and stops it otherwise. The second one ends only this process. Returns the error if standard output
-/// cannot be written.
+/// Prints a command's output until it ends. The inner error means that standard output could not be
+/// written.
+///
+/// The first Ctrl-C stops the command, after asking for confirmation if `can_detach` is set. The
+/// second exits only this process.
 pub(super) async fn follow(
     global: &Global,
     client: &ClusterClient,
@@ -291,9 +301,11 @@ pub(super) async fn follow(
             told = reason;
         }
     };
+
     let command = Command::Get { kind: KIND_COMMAND.to_owned(), id: id.clone() };
-    // Says why it waits, and why it starts again.
+    // The events explain why the command is waiting or restarting.
     let mut events = client.watch(id).await?;
+
     loop {
         tokio::select! {
             line = lines.next() => match line {
@@ -342,6 +354,7 @@ pub(super) async fn follow(
             }
         }
     }
+
     let found: Recorded<Workload<CommandSpec>> = client.execute(&command).await?;
     let status = found.record.status;
     if !is_whole && status.phase == Phase::Succeeded {
@@ -361,6 +374,7 @@ fn show(global: &Global, is_alone: bool, line: &LogLine) -> io::Result<()> {
         });
         return writeln!(io::stdout(), "{json}");
     }
+
     let text = match is_alone {
         true => line.text.clone(),
         false => format!("r{}: {}", line.rank, line.text),

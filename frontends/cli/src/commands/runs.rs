@@ -1,4 +1,5 @@
-//! `cluster runs` and `cluster experiments`: jobs, commands and the runs of programs outside the cluster in one list.
+//! `cluster runs` and `cluster experiments`. The run list combines jobs, commands and runs logged
+//! from outside the cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,20 +20,20 @@ use crate::error::{Context, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// Longest name in a table.
+/// Longer names are truncated in tables.
 const NAME_CHARS_MAX: usize = 40;
-/// Metrics that a table shows unless the user has named some.
+/// The number of metric columns, unless the user chooses the metrics.
 const METRICS_SHOWN: usize = 3;
 
 /// Arguments of `cluster runs`.
 #[derive(Debug, Args)]
 pub struct Runs {
-    /// List only those whose name, id, program, algorithm or reason contains this text.
+    /// List only runs whose name, id, program, algorithm or reason contains this text.
     text: Option<String>,
-    /// List only those of this experiment.
+    /// List only this experiment's runs.
     #[arg(long, value_name = "NAME")]
     experiment: Option<String>,
-    /// List those that were deleted with MLflow instead. It can restore them.
+    /// List the runs deleted through MLflow instead. MLflow can restore them.
     #[arg(long)]
     discarded: bool,
     #[command(flatten)]
@@ -42,16 +43,16 @@ pub struct Runs {
 /// Arguments of `cluster experiments`.
 #[derive(Debug, Args)]
 pub struct Experiments {
-    /// List only those whose name contains this text.
+    /// List only experiments whose name contains this text.
     text: Option<String>,
-    /// List those that were deleted with MLflow instead. It can restore them.
+    /// List the experiments deleted through MLflow instead. MLflow can restore them.
     #[arg(long)]
     discarded: bool,
     #[command(flatten)]
     listing: Listing,
 }
 
-/// Adds the options that both lists have. True if the user has narrowed the list.
+/// Adds the filters that both commands share. Returns whether the user has filtered the list.
 fn narrow(query: &mut Query, text: Option<&str>, discarded: bool) -> bool {
     query.filter.extend(text.map(|text| Condition::new("text", Operator::Contains, text)));
     let is_narrowed = discarded || !query.filter.is_empty();
@@ -73,6 +74,7 @@ pub async fn list(global: &Global, args: &Runs) -> Result<()> {
         };
         query.filter.push(Condition::new("experiment", Operator::Equal, found?.id));
     }
+
     let is_narrowed = narrow(&mut query, args.text.as_deref(), args.discarded);
     let table = RunTable { is_narrowed, shows_experiment: args.experiment.is_none() };
     args.listing.print(global, &client, query, &table).await
@@ -83,7 +85,7 @@ struct RunTable {
     shows_experiment: bool,
 }
 
-/// A run as `--json` prints it.
+/// Returns the `--json` form of a run.
 fn document(run: &Run) -> Value {
     let (metrics, not_finite) = api::metrics::split(run.metrics.clone());
     json!({
@@ -120,13 +122,16 @@ impl Layout for RunTable {
         if !fields.iter().any(|field| field.starts_with("metrics.")) {
             fields.extend(common_metrics(entries));
         }
+
         let (hidden, mut differing) = (hidden(client, entries).await?, differing(entries));
         differing.retain(|name| !fields.contains(name));
         let titles = titles(client, if self.shows_experiment { entries } else { &[] }).await?;
+
         let mut header = vec!["name", "id", "kind"];
         header.extend(self.shows_experiment.then_some("experiment").into_iter().chain(["state"]));
         header.extend(fields.iter().map(|field| title(field)).chain(["created", "took"]));
         header.extend((!differing.is_empty()).then_some("parameters"));
+
         let row = |entry: &Entry| {
             let Entry { kind, envelope, row, .. } = entry;
             let short = |text: &str| output::clip(&output::cell(text), NAME_CHARS_MAX);
@@ -142,6 +147,7 @@ impl Layout for RunTable {
             cells.extend((!differing.is_empty()).then(parameters));
             cells
         };
+
         let empty = match self.is_narrowed {
             true => "no runs match",
             false => {
@@ -159,7 +165,7 @@ fn took(created_ms: u64, ended_ms: Option<u64>) -> String {
     ended_ms.map_or_else(|| "-".into(), span)
 }
 
-/// The metrics that the most runs have. Those of a validation come first.
+/// Returns the metrics that the most runs have, preferring validation metrics in a tie.
 fn common_metrics(entries: &[Entry]) -> impl Iterator<Item = &str> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for field in entries.iter().flat_map(|entry| entry.row.columns.keys()) {
@@ -167,12 +173,13 @@ fn common_metrics(entries: &[Entry]) -> impl Iterator<Item = &str> {
             *counts.entry(field).or_default() += 1;
         }
     }
+
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(field, count)| Reverse((*count, title(field).contains("val"))));
     counts.into_iter().take(METRICS_SHOWN).map(|(field, _)| field)
 }
 
-/// The titles of the experiments of these runs, by their ids.
+/// Returns the titles of these runs' experiments, by experiment id.
 async fn titles(client: &ClusterClient, entries: &[Entry]) -> Result<BTreeMap<String, String>> {
     let ids: BTreeSet<String> = entries.iter().map(|entry| entry.cell("experiment")).collect();
     let mut titles = BTreeMap::new();
@@ -184,7 +191,8 @@ async fn titles(client: &ClusterClient, entries: &[Entry]) -> Result<BTreeMap<St
     Ok(titles)
 }
 
-/// What `cluster job` says about any run, besides its parameters and metrics.
+/// Returns the tracking details that `cluster job` prints for any run, other than its parameters
+/// and metrics.
 pub(super) async fn facts(
     client: &ClusterClient,
     run: &Run,
@@ -206,6 +214,7 @@ pub(super) async fn show(global: &Global, client: &ClusterClient, run: &Run) -> 
         output::json(&document(run));
         return Ok(());
     }
+
     let mut lines: Vec<(&str, String)> = vec![("id", run.id.clone())];
     lines.extend(facts(client, run).await?);
     lines.extend([
@@ -216,12 +225,13 @@ pub(super) async fn show(global: &Global, client: &ClusterClient, run: &Run) -> 
     ]);
     lines.extend(run.ended_ms.map(|_| ("took", took(run.created_ms, run.ended_ms))));
     lines.extend(run.metrics.iter().map(|(name, value)| (name.as_str(), output::metric(*value))));
+
     print_pairs(lines.into_iter().filter(|(_, text)| !text.is_empty()));
     print_parameters(&run.parameters);
     Ok(())
 }
 
-/// Names and values, one below the other.
+/// Prints one name and value per line.
 pub(super) fn print_pairs(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) {
     for (key, value) in pairs {
         output::line(&format!(
@@ -232,7 +242,7 @@ pub(super) fn print_pairs(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl
     }
 }
 
-/// The same as a paragraph, if there are any.
+/// Prints the parameters after a blank line, if there are any.
 pub(super) fn print_parameters(parameters: &BTreeMap<String, String>) {
     if !parameters.is_empty() {
         output::line("");
@@ -243,16 +253,18 @@ pub(super) fn print_parameters(parameters: &BTreeMap<String, String>) {
 pub async fn experiments(global: &Global, args: &Experiments) -> Result<()> {
     let mut query = args.listing.query(&[KIND_EXPERIMENT])?;
     narrow(&mut query, None, args.discarded);
-    // The field `text` would also find ids and the reason.
+    // Filter on `title`, because the `text` field would also match ids and the reason.
     query
         .filter
         .extend(args.text.as_deref().map(|it| Condition::new("title", Operator::Contains, it)));
-    // The name in its record is its id.
+
+    // An experiment record's `name` holds its id. The name that users see is `title`.
     for field in query.filter.iter_mut().map(|it| &mut it.field).chain(&mut query.order) {
         if field == "name" {
             "title".clone_into(field);
         }
     }
+
     args.listing.print(global, &Reader::find(global).await?, query, &ExperimentTable).await
 }
 
@@ -281,6 +293,7 @@ impl Layout for ExperimentTable {
             let (created, tags) = (output::ago(entry.row.created_ms), output::clip(&tags, 80));
             vec![entry.cell("title"), id, entry.cell("user"), created, tags]
         };
+
         let header = ["name", "id", "user", "created", "tags"];
         let (rows, projects) =
             (entries.iter().map(row).collect(), entries.iter().map(|it| it.envelope.project()));

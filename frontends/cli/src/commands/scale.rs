@@ -1,4 +1,5 @@
-//! `cluster scale`: shows and changes how the replicas of an endpoint follow targets, alarms and times.
+//! `cluster scale`: shows and changes an endpoint's autoscaling, which follows metric targets,
+//! alarms or a schedule.
 
 use std::str::FromStr;
 
@@ -27,34 +28,34 @@ use crate::output;
 pub struct Scale {
     /// The endpoint.
     endpoint: Name,
-    /// Its variant [default: the first one].
+    /// The endpoint variant [default: the first one].
     #[arg(long, value_name = "NAME")]
     variant: Option<String>,
-    /// The fewest and the most replicas, as MIN..MAX or one number; with --cron or --at: from then on. If it is
-    /// serverless, they are its provisioned replicas.
+    /// The replica range, as MIN..MAX or one number. With --cron or --at, it applies from that time
+    /// on. For a serverless endpoint, it counts provisioned replicas.
     #[arg(long, conflicts_with = "off")]
     replicas: Option<Count>,
     /// Keep a metric near --target: `requests` (per minute), `concurrency` or `backlog`, each per replica; `utilization`
     /// of the provisioned replicas; or a metric as for alarms, such as CPUUtilization.
     #[arg(long, value_name = "METRIC", requires = "target")]
     track: Option<String>,
-    /// The value that the metric should have.
+    /// The metric's target value.
     #[arg(long, value_name = "NUMBER", requires = "track")]
     target: Option<f64>,
-    /// The namespace of a metric of your own.
+    /// The namespace of a custom metric.
     #[arg(long, value_name = "NAME", requires = "track")]
     namespace: Option<String>,
-    /// One of its dimensions. May be repeated.
+    /// A dimension of the custom metric. May be repeated.
     #[arg(long, value_name = "NAME=VALUE", requires = "namespace", value_parser = pair)]
     dimension: Vec<(String, String)>,
-    /// The statistic of its last minute [default: Average].
+    /// The statistic to compute over the metric's last minute [default: Average].
     #[arg(long, requires = "track")]
     statistic: Option<Statistic>,
     /// Add or remove replicas while this alarm is raised.
     #[arg(long, value_name = "NAME", requires = "add")]
     alarm: Option<String>,
-    /// How many, such as 2, -1 or 50%. Repeat it with NUMBER@DISTANCE for a metric that is further past the threshold
-    /// when the alarm is raised.
+    /// How many replicas to add, such as 2, -1 or 50%. Repeat as NUMBER@DISTANCE for a metric that
+    /// is further past the threshold when the alarm is raised.
     #[arg(long, value_name = "NUMBER", requires = "alarm", allow_hyphen_values = true)]
     add: Vec<Amount>,
     /// The time between two steps of this policy [default: 1m].
@@ -69,7 +70,8 @@ pub struct Scale {
     /// The time zone of --cron and --at, such as Europe/Berlin [default: UTC].
     #[arg(long, value_name = "ZONE", requires = "when")]
     time_zone: Option<String>,
-    /// The name of the new rule. It replaces one of this name [default: its metric, alarm or times].
+    /// The name of the new rule, which replaces any rule with that name [default: its metric, alarm
+    /// or times].
     #[arg(long, requires = "rule", conflicts_with_all = ["remove", "off"])]
     name: Option<String>,
     /// Remove the rule with this name.
@@ -85,7 +87,7 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.into(), value.into()))
 }
 
-/// A step of `--add`.
+/// One `--add` value: the replica change once the metric is `distance` past the alarm threshold.
 #[derive(Clone, Copy, Debug)]
 struct Amount {
     amount: i32,
@@ -109,12 +111,14 @@ impl FromStr for Amount {
 
 /// `cluster scale ENDPOINT`.
 pub async fn scale(global: &Global, args: &Scale) -> Result<()> {
-    let client = Access::find(global)?.0.connect().await?;
+    let (access, _) = Access::find(global)?;
+    let client = access.connect().await?;
     let name = args.endpoint.as_str();
     let steps = match &args.alarm {
         Some(alarm) => Some(args.steps(&client, alarm).await?),
         None => None,
     };
+
     let is_change = args.replicas.is_some() || args.off || steps.is_some();
     let endpoint = match is_change || args.track.is_some() || args.remove.is_some() {
         true => {
@@ -122,6 +126,7 @@ pub async fn scale(global: &Global, args: &Scale) -> Result<()> {
         }
         false => client.record::<Endpoint>(name).await?,
     };
+
     show(global, &client, &endpoint, args.variant_of(&endpoint)?).await
 }
 
@@ -156,6 +161,7 @@ impl Scale {
         if self.off {
             return Ok(());
         }
+
         let limits = self.replicas.map(|count| match count {
             Count::Fixed(count) => (count.get(), count.get()),
             Count::Range { min, max } => (min, max),
@@ -167,6 +173,7 @@ impl Scale {
                 endpoint.id
             )));
         }
+
         let now = serving.serverless.as_ref().map_or(variant.spec.replicas, |it| it.provisioned);
         let mut scaling = known.unwrap_or(Scaling { min: now, max: now, ..Scaling::default() });
         match limits {
@@ -188,6 +195,7 @@ impl Scale {
             Some((min, max)) => scaling.set_limits(min, max),
             None => {}
         }
+
         if let Some((metric, target)) = self.track.as_ref().zip(self.target) {
             let title = endpoint.spec.title.as_ref().unwrap_or(&endpoint.id);
             let mut policy = Policy::new(self.metric(metric, title, name)?, target);
@@ -215,6 +223,7 @@ impl Scale {
         } else if limits.is_some_and(|(min, max)| min < max) {
             scaling.follow_load(serving);
         }
+
         endpoint.spec.scaling.insert(name.clone(), scaling);
         Ok(())
     }
@@ -243,6 +252,7 @@ impl Scale {
                 ..alarm::Metric::new(namespace, name, &[])
             },
         };
+
         Ok(Metric::Custom(CustomMetric {
             metric,
             statistic: self.statistic.unwrap_or(Statistic::Average),
@@ -253,12 +263,14 @@ impl Scale {
         let alarm = client.record::<Alarm>(alarm::name_of(alarm).as_str()).await?;
         let comparison = alarm.spec.rule.map(|rule| rule.comparison);
         let is_below = matches!(comparison, Some(Comparison::Below | Comparison::AtMost));
+
         let mut all = self.add.clone();
         all.sort_by(|a, b| a.distance.total_cmp(&b.distance));
         let is_percent = all.iter().any(|it| it.is_percent);
         if all.iter().any(|it| it.is_percent != is_percent) {
             return Err(CliError::usage("--add has numbers and percentages: use only one of them"));
         }
+
         let bound = |it: &Amount| {
             (it.distance > 0.0).then_some(if is_below { -it.distance } else { it.distance })
         };
@@ -267,6 +279,7 @@ impl Scale {
             let (lower, upper) = if is_below { (far, near) } else { (near, far) };
             Step { lower, upper, amount: it.amount }
         };
+
         Ok(StepPolicy {
             name: self.name.clone().unwrap_or(alarm.id.clone()),
             alarm: Some(alarm.id),
@@ -288,6 +301,7 @@ async fn show(
     let status = replicas.map(|it| it.status).unwrap_or_default();
     let (spec, usage) = (&variant.spec, Usage::of(&status));
     let scaling = endpoint.spec.scaling.get(&spec.name);
+
     if global.json {
         let limits = scaling.map(|it| it.limits(&variant.trend));
         output::json(&json!({
@@ -305,6 +319,7 @@ async fn show(
         }));
         return Ok(());
     }
+
     let now =
         format!("{} of {} replicas are ready", status.ready_replicas().count(), spec.replicas);
     let mut facts = vec![("Variant", spec.name.clone()), ("Now", now)];
@@ -316,6 +331,7 @@ async fn show(
     let changes = variant.trend.activities.iter().rev().take(5);
     let changes = changes
         .map(|it| vec![ago(it.time_ms), format!("from {} to {}: {}", it.from, it.to, it.cause)]);
+
     output::rows(facts.chain(rules).chain(changes).collect());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `cluster schedule`: jobs, commands and pipelines that the cluster starts again and again.
+//! `cluster schedule`: runs jobs, commands and pipelines at regular times.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +16,7 @@ use coordinator_core::kinds::starter::Overlap;
 use super::starter::{self, Named, one_of, say};
 use super::template;
 use crate::args::{Global, JobFile, Run, Submit};
+use crate::commands::submitted_file::SubmittedFile;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
@@ -26,12 +27,12 @@ const UTC: &str = "UTC";
 /// `cluster schedule …`.
 #[derive(Debug, Subcommand)]
 pub enum ScheduleCommand {
-    /// Submit a job file, a file of a pipeline, or the saved pipeline of this name at regular times. The schedule has the
-    /// name of what it runs.
+    /// Submit a job file, a pipeline file or a saved pipeline at regular times. The schedule is
+    /// named after what it runs.
     Submit {
         #[command(flatten)]
         job: JobFile,
-        /// The experiment to which its runs belong. It is created with the first one.
+        /// The experiment for the scheduled runs. The first run creates it.
         #[arg(long, value_name = "NAME")]
         experiment: Option<String>,
         /// Set a parameter of the pipeline. May be repeated.
@@ -56,11 +57,11 @@ pub enum ScheduleCommand {
     List,
     /// Show a schedule with its next times and its last runs.
     Show(Named),
-    /// Leave out its times until it is resumed. Runs that are due already continue.
+    /// Skip scheduled times until the schedule is resumed. Runs that are already due continue.
     Pause(Named),
-    /// Continue a schedule that was paused or stopped, with its next time.
+    /// Resume a paused or stopped schedule from its next scheduled time.
     Resume(Named),
-    /// Start one more run now, or after the present one if runs may not overlap.
+    /// Start an extra run now, or after the current one if runs may not overlap.
     Trigger(Named),
     /// Stop a schedule and its runs. The runs and their logs are kept.
     Stop(Named),
@@ -68,7 +69,7 @@ pub enum ScheduleCommand {
     Delete(Named),
 }
 
-/// The times of a schedule, and its rules.
+/// Arguments that set a schedule's times and policies.
 #[derive(Debug, Args)]
 pub struct When {
     /// The times, as in a crontab: 'MINUTE HOUR DAY MONTH WEEKDAY', such as '30 2 * * mon-fri', or '@daily'. AWS's
@@ -81,25 +82,29 @@ pub struct When {
     /// Run only once, at a time such as 2026-03-30T02:30.
     #[arg(long, value_name = "TIME", conflicts_with_all = ["cron", "every", "start", "end"])]
     at: Option<String>,
-    /// No run is before this time. With --every, it is that of the first run.
+    /// Start no run before this time. With --every, this is the time of the first run.
     #[arg(long, value_name = "TIME")]
     start: Option<String>,
-    /// No run is after this time.
+    /// Start no run after this time.
     #[arg(long, value_name = "TIME")]
     end: Option<String>,
-    /// Give the time of a run to a parameter of a pipeline, or a variable of a command: NAME=time, or NAME=utc.
+    /// Pass the scheduled time to a pipeline parameter or a command's environment variable:
+    /// NAME=time, or NAME=utc.
     #[arg(long, value_name = "NAME=FACT")]
     pass: Vec<String>,
-    /// The time zone of these times and of the times that are shown, such as Europe/Berlin [default: UTC].
+    /// The time zone for reading and displaying times, such as Europe/Berlin [default: UTC].
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// For times at which the cluster did not run: no run, one run, or a run for each [default: latest].
+    /// How to make up for times missed while the cluster was down: no run, one run, or a run for
+    /// each [default: latest].
     #[arg(long, value_parser = one_of::<Missed>(&["skip", "latest", "all"]))]
     missed: Option<Missed>,
-    /// If the last run has not ended: leave out the new one, let it wait, stop the last one, or run both [default: skip].
+    /// If the previous run has not ended: skip the new one, let it wait, stop the previous one, or
+    /// run both [default: skip].
     #[arg(long, value_parser = starter::overlap())]
     overlap: Option<Overlap>,
-    /// Change the schedule of this name. It keeps its runs, and its time zone and rules unless they are given.
+    /// Update the existing schedule of this name. Its runs are kept, as are its time zone and
+    /// policies unless you set them.
     #[arg(long)]
     update: bool,
 }
@@ -112,18 +117,19 @@ fn interval(text: &str) -> Result<Span, String> {
 /// Runs a subcommand.
 pub async fn execute(global: &Global, command: ScheduleCommand) -> Result<()> {
     if let ScheduleCommand::Submit { when, .. } | ScheduleCommand::Run { when, .. } = &command {
-        // Before a folder is sent.
+        // Validate the times before uploading a folder.
         let zone = when.time_zone.as_deref().unwrap_or(UTC);
         let [cron, at, start, end] =
             [&when.cron, &when.at, &when.start, &when.end].map(Option::as_deref);
         Times::parse(Timing { cron, every: when.every, at, start, end, zone })
             .map_err(CliError::usage)?;
     }
+
     match command {
         ScheduleCommand::Submit { job, experiment, param, name, when } => {
             let args = Submit { job, experiment, local: false, follow: false, resume: false };
             create(global, name, template::of_file(global, &args, &param).await?, when).await?;
-            if !global.json && super::pipeline::is_file(&args.job.path) {
+            if !global.json && SubmittedFile::read(&args.job.path).is_pipeline() {
                 let file = output::cell(&args.job.path.to_string_lossy());
                 eprintln!(
                     "note: it runs a copy of the pipeline and its files; after an edit, `cluster pipeline save {file}` updates that"
@@ -181,6 +187,7 @@ async fn create(global: &Global, name: Option<api::Name>, run: Child, when: When
         triggers: former.map_or(0, |it| it.triggers),
         request: None,
     };
+
     if when.update {
         let update = |former: &mut ScheduleSpec, was_stopped| {
             *former = spec(Some(former));
@@ -188,6 +195,7 @@ async fn create(global: &Global, name: Option<api::Name>, run: Child, when: When
         };
         return change(global, name.as_str(), update).await;
     }
+
     match client.apply::<Schedule>(name, &spec(None), BTreeMap::new(), Expected::Absent).await {
         Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             Err(CliError::from(error).with_hint("--update changes the schedule of this name"))
@@ -213,6 +221,7 @@ async fn list(global: &Global) -> Result<()> {
             reason,
         ]
     };
+
     let empty = "no schedules yet; `cluster schedule submit job.toml --every 1d` creates one";
     let header = ["name", "when", "runs", "left out", "last run", "state"];
     starter::list::<Schedule>(global, &header, row, empty).await
@@ -225,6 +234,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
         output::json(&record);
         return Ok(());
     }
+
     let (spec, status) = (&record.spec, &record.status);
     say("schedule", &format!("{}: {}", record.name, status.reason));
     starter::say_run(&spec.run, &spec.pass);
@@ -234,6 +244,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
         let next = std::iter::successors(status.next_ms, |time| times.after(*time));
         say("next", &next.take(3).map(|time| times.show(time)).collect::<Vec<_>>().join(", "));
     }
+
     let (runs, missed, overlapped) =
         (output::count(status.runs.started, "run"), status.missed, status.runs.overlapped);
     let refused = status.runs.refused;
@@ -244,6 +255,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
     if let Some(last) = status.runs.last.as_ref().filter(|last| last.id.is_none()) {
         say("last", &last.reason);
     }
-    starter::show_runs(&reader, &spec.run, (SCHEDULE_TAG, &record.id), ("scheduled for", TIME_TAG))
+
+    starter::show_runs(&reader, &spec.run, SCHEDULE_TAG, &record.id, "scheduled for", TIME_TAG)
         .await
 }

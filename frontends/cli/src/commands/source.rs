@@ -1,4 +1,4 @@
-//! Sends the current folder along with a command.
+//! Uploads the user's code folder to the store, so that a command can run it on other hosts.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, LOGIN_FILE};
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// The largest folders are named if more than this is sent.
+/// An upload above this size prints its largest folders.
 const ANNOUNCED_BYTES: u64 = 64 << 20;
 
-/// Copies the folder to the cluster's store. `image` is sent even if it is ignored.
+/// Uploads `folder` to the cluster's store. `image` is included even if an ignore file excludes it.
 pub(super) async fn send(
     global: &Global,
     folder: &Path,
@@ -35,7 +35,7 @@ pub(super) async fn send(
     send_tree(global, folder, tree, access, section).await
 }
 
-/// Copies these files of a folder to the cluster's store.
+/// Uploads the files of `folder` that `tree` lists.
 pub(super) async fn send_tree(
     global: &Global,
     folder: &Path,
@@ -45,6 +45,7 @@ pub(super) async fn send_tree(
 ) -> Result<SourceId> {
     let prefix = access.connect().await?.store_prefix().await?;
     let store = Store::open(section, &section.uri)?.for_project(&prefix);
+
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("  sending {bytes} of {total_bytes} ({eta})") {
         bar.set_style(style);
@@ -62,42 +63,44 @@ pub(super) async fn send_tree(
             );
         }
     };
+
     let id = save_source(&store, folder, tree, begin, &mut |bytes| bar.inc(bytes)).await;
     bar.finish_and_clear();
     Ok(id?)
 }
 
-/// What is sent to this cluster.
+/// Lists the files in `folder` to upload, leaving out this cluster's keys.
 pub(super) fn list_for(folder: &Path, access: &Access) -> Result<Tree> {
     list(folder, &secrets(access))
 }
 
-/// The folders with the keys of this cluster.
+/// Returns the folders that hold this cluster's token and TLS key.
 pub(super) fn secrets(access: &Access) -> [PathBuf; 2] {
     let secrets = [&access.token_file, &access.tls.key].map(|path| path.parent().unwrap_or(path));
     secrets.map(|path| path.canonicalize().unwrap_or_default())
 }
 
-/// The folder of a cluster is never sent.
+/// Returns `false` for a cluster's state folder, which is never uploaded.
 pub(super) fn is_wanted(entry: &DirEntry) -> bool {
     let is_cluster = |path: &Path| path.join(CLIENT_FILE).is_file() && path.join("store").is_dir();
     entry.file_name() != DIR_DEFAULT && !is_cluster(entry.path())
 }
 
-/// What is sent: everything except what `.gitignore` and `.clusterignore` name. `secrets`: the folders with the keys of
-/// the cluster. Of these, and of all that `certs` or `login` has written, only files that others may read are sent.
+/// Lists all files except those that `.gitignore` and `.clusterignore` exclude. Owner-only files
+/// are also left out if they are in one of `key_folders`, or in a folder that `certs` or `login`
+/// wrote.
 fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
     list_walk(folder, source_files(folder, is_wanted), secrets)
 }
 
-/// The same with other rules for what is ignored.
+/// Like `list_files`, but with the ignore rules of `walk`.
 pub(super) fn list_walk(folder: &Path, walk: Walk, secrets: &[PathBuf]) -> Result<Tree> {
     let mut tree = Tree::default();
     for entry in walk {
         let entry = entry.map_err(unreadable)?;
         let path = entry.path();
         let is_secret = || {
-            // The former tokens are one folder deeper.
+            // Previous tokens are kept in a subfolder of the key folder.
             let mut parents = path.ancestors().skip(1);
             let parent =
                 parents.find(|it| *it != api::config::former_tokens(&it.with_extension("")));
@@ -105,6 +108,7 @@ pub(super) fn list_walk(folder: &Path, walk: Walk, secrets: &[PathBuf]) -> Resul
             let is_private = path.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
             is_private && found.is_some_and(|parent| secrets.contains(&parent) || has_keys(&parent))
         };
+
         if entry.depth() > 0 && !is_secret() {
             tree.add(folder, path)?;
         }
@@ -160,9 +164,11 @@ mod tests {
             let mode = if name.ends_with("/token") { 0o600 } else { 0o644 };
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set");
         }
+
         let secrets = [folder.path().join("keys").canonicalize().expect("there")];
         let tree = list(folder.path(), &secrets).expect("listed");
         let sent: Vec<&String> = tree.files().map(|(path, _)| path).collect();
+
         let expected = [
             IGNORE_FILE,
             ".gitignore",

@@ -1,4 +1,5 @@
-//! Reads the command line. Only a line that is no command is taken as a guess, so a guess never changes what a command means.
+//! Parses the command line, and corrects near misses such as `cluster list jobs`. Only an invalid
+//! command line is corrected, so a guess never changes the meaning of a valid command.
 
 use std::ffi::OsString;
 
@@ -10,7 +11,7 @@ use super::{Cli, help, named, verbs};
 /// The global flags whose value is the next word.
 const WITH_VALUE: [&str; 3] = ["--dir", "--config", "--project"];
 
-/// The lists that are commands of their own: the noun, and the command that shows one.
+/// The nouns whose plural is a list command, each with the command that shows a single item.
 const LISTS: &[(&str, Option<&str>)] = &[
     ("algorithm", Some("algorithms")),
     ("endpoint", Some("get endpoint --describe")),
@@ -21,7 +22,7 @@ const LISTS: &[(&str, Option<&str>)] = &[
     ("worker", None),
 ];
 
-/// Words that people know from other tools, and what to use here.
+/// Command names that users know from other tools, each with a hint about the equivalent here.
 const HINTS: &[(&str, &str)] = &[
     (
         "evaluate eval score test",
@@ -48,12 +49,12 @@ const HINTS: &[(&str, &str)] = &[
     ("invoke infer", "`cluster predict MODEL --input FILE` sends a request"),
 ];
 
-/// All that the program offers, with its help.
+/// Builds the complete clap command, including the added verbs and the help template.
 pub fn command() -> clap::Command {
     Cli::command().mut_subcommands(verbs::add).help_template(help::template())
 }
 
-/// The command, and a note for the user if it may not be what was meant.
+/// Parses the command line. Also returns a note to print if the user may have meant something else.
 pub fn parse(words: Vec<OsString>) -> Result<(Cli, Option<String>), clap::Error> {
     let line = Line(words);
     let (first, second) = line.head();
@@ -62,22 +63,25 @@ pub fn parse(words: Vec<OsString>) -> Result<(Cli, Option<String>), clap::Error>
         Err(help) if !help.use_stderr() => return Err(help),
         Err(error) => error,
     };
+
     let root = command();
     let typed = |count: usize| [first, second][..count].join(" ");
     if let Some((count, meant)) = guess(&root, first, second) {
         let note = format!("`cluster {}` is taken as `cluster {meant}`", typed(count));
         return Ok((line.replace(count, &meant).parse()?, Some(note)));
     }
+
     let Some((count, hint)) = hint(first, second) else { return Err(error) };
     let text = format!("there is no command `cluster {}`\nhint: {hint}\n", typed(count));
     Err(clap::Error::raw(ErrorKind::InvalidSubcommand, text))
 }
 
-/// The program's name and its arguments.
+/// The binary's name and its arguments.
 struct Line(Vec<OsString>);
 
 impl Line {
-    /// The places of the first two words, if only global flags come before them.
+    /// Returns the positions of the first two command words, skipping global flags and stopping at
+    /// any other flag.
     fn places(&self) -> Vec<usize> {
         let (mut places, mut at) = (Vec::new(), 1);
         while let Some(word) = self.0.get(at).and_then(|word| word.to_str()) {
@@ -93,13 +97,13 @@ impl Line {
         places
     }
 
-    /// The first two words. One that is missing is empty.
+    /// Returns the first two command words, with an empty string for a missing one.
     fn head(&self) -> (&str, &str) {
         let mut words = self.places().into_iter().filter_map(|at| self.0[at].to_str());
         (words.next().unwrap_or_default(), words.next().unwrap_or_default())
     }
 
-    /// The same with other words for the first one or two.
+    /// Returns a copy with the first `count` command words replaced.
     fn replace(&self, count: usize, new: &str) -> Self {
         let (mut words, places) = (Vec::new(), self.places());
         for (at, word) in self.0.iter().enumerate() {
@@ -112,10 +116,11 @@ impl Line {
         Self(words)
     }
 
-    /// Reads it without guessing.
+    /// Parses the line without guessing.
     fn parse(&self) -> Result<Cli, clap::Error> {
         Cli::try_parse_from(&self.0).or_else(|error| {
-            // Help and errors come from here. If this accepts the line, it has one of the added verbs.
+            // The complete command produces the help and errors. If it accepts the line, the line
+            // uses one of the added verbs.
             command().try_get_matches_from(&self.0)?;
             let (noun, verb) = self.head();
             let meaning = verbs::meaning(noun, verb).ok_or(error)?;
@@ -128,7 +133,8 @@ fn singular(word: &str) -> &str {
     word.strip_suffix('s').unwrap_or(word)
 }
 
-/// `cluster jobs list` looks for jobs with that name, which is seldom meant.
+/// Returns a note for lines like `cluster jobs list`, which searches for jobs named `list`. Users
+/// rarely mean that.
 fn note_on_name(first: &str, second: &str) -> Option<String> {
     let all = match first {
         "jobs" | "runs" | "experiments" | "models" | "algorithms" => first,
@@ -141,26 +147,28 @@ fn note_on_name(first: &str, second: &str) -> Option<String> {
         .then(|| format!("`{second}` is taken as a name here; `cluster {all}` lists all"))
 }
 
-/// How many words to replace, and with which, if it is clear what they mean.
+/// If the intended command is clear, returns the number of words to replace and their replacement.
 fn guess(root: &clap::Command, first: &str, second: &str) -> Option<(usize, String)> {
     let kind =
         |word: &str| named::kinds().into_iter().find(|it| [word, singular(word)].contains(it));
-    let own_list = |word: &str| LISTS.iter().find(|it| it.0 == singular(word));
-    // The noun with subcommands that a word means.
+    let own_list = |word: &str| LISTS.iter().find(|(name, _)| *name == singular(word));
+    // Finds the command group with a `list` subcommand that `word` refers to.
     let noun = |word: &str| {
         let mut nouns = root.get_subcommands().filter(|it| it.find_subcommand("list").is_some());
         nouns.find(|it| singular(it.get_name()) == singular(word)).map(clap::Command::get_name)
     };
+
     let list = |word: &str| {
-        let own = own_list(word).map(|it| format!("{}s", it.0));
+        let own = own_list(word).map(|(name, _)| format!("{name}s"));
         let by_noun = || noun(word).map(|noun| format!("{noun} list"));
         own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind}")))
     };
     let show = |word: &str| {
-        let own = own_list(word).and_then(|it| it.1).map(str::to_owned);
+        let own = own_list(word).and_then(|(_, show_one)| *show_one).map(str::to_owned);
         let by_noun = || noun(word).map(|noun| format!("{noun} show"));
         own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind} --describe")))
     };
+
     let is_command = root.find_subcommand(first).is_some();
     let (count, meant) = match (first, second) {
         ("get", word) => (2, kind(word).map(|kind| format!("get {kind}")).or_else(|| list(word))?),
@@ -177,11 +185,13 @@ fn guess(root: &clap::Command, first: &str, second: &str) -> Option<(usize, Stri
     (meant != [first, second][..count].join(" ")).then_some((count, meant))
 }
 
-/// The right command, for guesses that are not run: they are unclear, or would delete something.
+/// Suggests a command for a guess that is too ambiguous or destructive to run. Also returns how
+/// many words the suggestion replaces.
 fn hint(first: &str, second: &str) -> Option<(usize, String)> {
-    if let Some((_, hint)) = HINTS.iter().find(|it| it.0.split(' ').any(|word| word == first)) {
+    if let Some((_, hint)) = HINTS.iter().find(|(names, _)| names.split(' ').any(|word| word == first)) {
         return Some((1, (*hint).to_owned()));
     }
+
     let hint = match (first, second) {
         ("job" | "jobs" | "runs", "delete" | "stop") => format!("use `cluster {second} NAME`"),
         ("model" | "models", "delete") => "use `cluster delete NAME:VERSION`".to_owned(),
@@ -206,7 +216,7 @@ mod tests {
         ["cluster"].into_iter().chain(line.split(' ')).map(OsString::from).collect()
     }
 
-    /// Asserts that a line does what `meant` has always done, and returns the note.
+    /// Asserts that `line` parses to the same command as `canonical`, and returns the note.
     fn means(line: &str, meant: &str) -> Option<String> {
         let (found, note) = parse(words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
         let expected = Cli::try_parse_from(words(meant)).expect(meant);
@@ -273,8 +283,9 @@ mod tests {
             let error = parse(words(line)).expect_err(line);
             assert!(error.exit_code() == 2 && error.to_string().contains(expected), "{error}");
         }
+
         let root = command();
-        let mut hinted = HINTS.iter().flat_map(|it| it.0.split(' '));
+        let mut hinted = HINTS.iter().flat_map(|(names, _)| names.split(' '));
         assert_eq!(hinted.find(|word| root.find_subcommand(word).is_some()), None);
     }
 }

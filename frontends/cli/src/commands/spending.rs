@@ -1,4 +1,4 @@
-//! `cluster cost` and `cluster cleanup`.
+//! `cluster cost` reports spending, and `cluster cleanup` previews what the cleanup rules would do.
 
 use api::cleanup::{Item, Rules};
 use api::shown;
@@ -11,10 +11,10 @@ use crate::context::connect;
 use crate::error::Result;
 use crate::output;
 
-/// `cluster cost`.
+/// Arguments of `cluster cost`.
 #[derive(Debug, Args)]
 pub struct Cost {
-    /// Add up by project, user, kind, day, month or tag:KEY. Separate several by commas.
+    /// Group by project, user, kind, day, month or tag:KEY. Separate several with commas.
     #[arg(long, value_name = "WHAT", value_delimiter = ',', default_value = "project")]
     by: Vec<String>,
     /// The first day or month in UTC, such as 2026-03-15 or 2026-03 [default: the month of --to].
@@ -23,7 +23,7 @@ pub struct Cost {
     /// The last day or month [default: today].
     #[arg(long, value_name = "DAY")]
     to: Option<String>,
-    /// Point out the endpoints and notebooks that have not been used for so long.
+    /// Report endpoints and notebooks that have been idle for this long.
     #[arg(long, value_name = "TIME", default_value = "30m")]
     idle: Span,
 }
@@ -35,6 +35,7 @@ pub async fn cost(global: &Global, Cost { by, from, to, idle }: Cost) -> Result<
         output::json(&report);
         return Ok(());
     }
+
     output::line(&format!("from {} to {} (UTC)", report.from, report.to));
     let row = |line: &Line| {
         let named = line.group.iter().map(|it| if it.is_empty() { "-".into() } else { it.clone() });
@@ -46,9 +47,11 @@ pub async fn cost(global: &Global, Cost { by, from, to, idle }: Cost) -> Result<
         group[0] = "total".to_owned();
         rows.push(row(&Line { group, ..report.total.clone() }));
     }
+
     let header: Vec<&str> = report.by.iter().map(String::as_str).chain(Line::HEADER).collect();
     output::table(&header, rows, "nothing has run");
     report.total.caveat().iter().for_each(|text| output::line(text));
+
     let budgets: Vec<_> = report.budgets.iter().map(|it| it.cells().to_vec()).collect();
     let unused: Vec<_> = report.idle.iter().map(|it| it.cells().to_vec()).collect();
     let more = [("budgets", &BudgetLine::HEADER[..], budgets), ("idle", &Idle::HEADER[..], unused)];
@@ -68,6 +71,7 @@ pub async fn cleanup(global: &Global, flags: &CleanupFlags) -> Result<()> {
         items.iter().for_each(output::json);
         return Ok(());
     }
+
     let row = |it: &Item| {
         let verdict = match (&it.kept_by, &it.storage_class) {
             (Some(holder), _) => format!("keep: {holder} refers to it"),
@@ -82,6 +86,7 @@ pub async fn cleanup(global: &Global, flags: &CleanupFlags) -> Result<()> {
             verdict,
         ]
     };
+
     let header = ["project", "kind", "id", "last used", "the rules would"];
     output::table(&header, items.iter().map(row).collect(), "no rule applies to anything now");
     if !items.is_empty() {

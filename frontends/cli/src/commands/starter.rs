@@ -1,4 +1,5 @@
-//! What `cluster schedule` and `cluster trigger` share: their changes, and the list of their runs.
+//! Code shared by `cluster schedule` and `cluster trigger`. Schedules and triggers are both
+//! *starters*: records that start runs.
 
 use api::protocol::command::{Command, Recorded};
 use api::protocol::query::{Condition, Operator, Query};
@@ -19,23 +20,23 @@ use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
 
-/// Runs that `show` lists.
+/// The number of runs that `show` lists.
 const RUNS_SHOWN: u32 = 10;
 
-/// A schedule or a trigger.
+/// The argument that selects a schedule or a trigger.
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Named {
-    /// Its name.
+    /// The name.
     pub name: String,
 }
 
-/// Reads `--overlap`.
+/// Returns the parser for `--overlap`.
 pub fn overlap() -> impl TypedValueParser<Value = Overlap> {
     one_of(&["skip", "wait", "replace", "allow"])
 }
 
-/// Reads `--pass`.
+/// Parses the `NAME=FACT` values of `--pass`.
 pub fn pass(texts: &[String]) -> Result<Pass> {
     let pair = |text: &String| {
         let pair = text.split_once('=').map(|(name, fact)| (name.to_owned(), fact.to_owned()));
@@ -44,7 +45,7 @@ pub fn pass(texts: &[String]) -> Result<Pass> {
     texts.iter().map(pair).collect()
 }
 
-/// Changes a specification, and prints the result. `edit` is told whether the record was stopped.
+/// Runs [`update_spec`] and prints the resulting status.
 pub async fn change<K: Kind>(
     global: &Global,
     name: &str,
@@ -54,7 +55,7 @@ pub async fn change<K: Kind>(
     Ok(())
 }
 
-/// The same without printing.
+/// Updates a record's spec. The second argument of `edit` is whether the record was stopped.
 pub async fn changed<K: Kind>(
     client: &ClusterClient,
     name: &str,
@@ -68,7 +69,7 @@ pub async fn changed<K: Kind>(
     Ok(client.update::<K, _>(name, edit).await?)
 }
 
-/// Prints what it does now.
+/// Prints the record's current status.
 pub fn tell<K: Kind>(global: &Global, record: &RecordOf<K>) {
     let text = format!("{} `{}`: {}", K::NAME, record.name, K::row(record).reason);
     output::result(global, record, &text);
@@ -87,12 +88,13 @@ pub async fn delete<K: Kind>(global: &Global, name: String) -> Result<()> {
     super::delete::delete(global, &Delete { names: vec![name], kind: Some(K::NAME.into()) }).await
 }
 
-/// All of a kind.
+/// Returns all records of kind `K`.
 pub async fn all<K: Kind>(global: &Global) -> Result<Vec<RecordOf<K>>> {
     Ok(Reader::find(global).await?.records(K::NAME, Vec::new()).await?)
 }
 
-/// Lists all of a kind. The last cell of a row is the reason, to which it adds why the record's work waits.
+/// Prints all records of kind `K`. The last cell of each row must be the status reason, which is
+/// extended with why the record's work is waiting.
 pub async fn list<K: Kind>(
     global: &Global,
     header: &[&str],
@@ -102,6 +104,7 @@ pub async fn list<K: Kind>(
     let reader = Reader::find(global).await?;
     let all: Vec<RecordOf<K>> = reader.records(K::NAME, Vec::new()).await?;
     let waits = reader.waits().await.unwrap_or_default();
+
     if global.json {
         for record in &all {
             let mut document = serde_json::json!(record);
@@ -110,6 +113,7 @@ pub async fn list<K: Kind>(
         }
         return Ok(());
     }
+
     let rows = all.iter().map(|record| {
         let mut cells = row(record);
         if let Some(reason) = cells.last_mut() {
@@ -121,18 +125,18 @@ pub async fn list<K: Kind>(
     Ok(())
 }
 
-/// "failed 3 min ago".
+/// Formats the last run's outcome, such as "failed 3 min ago".
 pub fn last(runs: &Runs) -> String {
     let last = runs.last.as_ref();
     last.map(|last| format!("{} {}", last.phase, output::ago(last.ended_ms))).unwrap_or_default()
 }
 
-/// One line of `show`.
+/// Prints one labelled line of `show` output.
 pub fn say(label: &str, text: &str) {
     output::line(&format!("{label:<10}{}", output::cell(text)));
 }
 
-/// The lines that say what it runs.
+/// Prints what the schedule or trigger runs, and which values it passes on.
 pub fn say_run(run: &Child, pass: &Pass) {
     match run {
         Child::Workload(Spec::Command(command)) => say("runs", &command.argv.join(" ")),
@@ -146,13 +150,15 @@ pub fn say_run(run: &Child, pass: &Pass) {
     }
 }
 
-/// Lists the last runs, which have the id of their owner in a tag. `cause`: the heading and the tag that say why each has
-/// started.
+/// Lists the latest runs whose `owner_tag` is `owner_id`. The column titled `cause_heading` shows
+/// each run's `cause_tag`, which records why it started.
 pub async fn show_runs(
     client: &ClusterClient,
     run: &Child,
-    (tag, id): (&str, &str),
-    cause: (&str, &str),
+    tag: &str,
+    id: &str,
+    cause_heading: &str,
+    cause_tag: &str,
 ) -> Result<()> {
     let filter = vec![Condition::new(&format!("tags.{tag}"), Operator::Equal, id)];
     let (kinds, at) = match run {
@@ -163,12 +169,14 @@ pub async fn show_runs(
         Query { kinds, filter, descending: true, limit: Some(RUNS_SHOWN), ..Query::default() };
     let (mut entries, next) = client.entries(&query).await?;
     client.explain(&mut entries).await;
+
     let rows = entries.into_iter().map(|entry| {
-        let (id, cause) = (&entry.envelope.id, entry.cell(&format!("tags.{}", cause.1)));
+        let id = &entry.envelope.id;
+        let cause = entry.cell(&format!("tags.{cause_tag}"));
         vec![format!("{at}{id}"), cause, entry.row.phase.to_string(), entry.row.reason]
     });
     output::line("");
-    output::table(&["run", cause.0, "state", "reason"], rows.collect(), "no runs yet");
+    output::table(&["run", cause_heading, "state", "reason"], rows.collect(), "no runs yet");
     if next.is_some() {
         output::line(&format!(
             "`cluster get {} --filter 'tags.{tag} = {id}'` lists all runs",

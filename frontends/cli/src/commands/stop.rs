@@ -16,13 +16,13 @@ use crate::output;
 /// Arguments of `cluster stop`.
 #[derive(Debug, Args)]
 pub struct Stop {
-    /// Its name or id.
+    /// The name or id of what to stop.
     name: String,
-    /// What to stop [default: the job, notebook, transform, endpoint, command, search or run of a pipeline with that name that has
-    /// not ended].
+    /// The kind to stop [default: the unfinished job, notebook, transform, endpoint, command,
+    /// search or pipeline run with that name].
     #[arg(long, value_parser = named::kind_parser())]
     kind: Option<String>,
-    /// The same as `--kind endpoint`.
+    /// Shorthand for `--kind endpoint`.
     #[arg(long, conflicts_with = "kind")]
     endpoint: bool,
 }
@@ -34,6 +34,7 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
     let default: Vec<&str> = super::BY_NAME.iter().map(|(kind, _)| *kind).collect();
     let kinds = named::selected(asked, &named::or_run(&default, name));
     let found = named::find(&client, &kinds, name, is_going).await;
+
     let mut hint = None;
     if asked.is_none() && !found.as_ref().is_ok_and(is_going) {
         let other = named::other(&client, &[&default[..], &[KIND_MODEL]].concat(), name)
@@ -43,6 +44,7 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
             format!("`cluster stop {name} --kind {kind}` stops the {kind}")
         });
     }
+
     let found = match (found, &hint) {
         (Err(error), Some(hint)) => return Err(error.with_hint(hint)),
         (found, _) => found?,
@@ -53,6 +55,7 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
             "this does not stop its {kind}: `cluster stop {id} --kind {kind}` does"
         )));
     }
+
     let command =
         Command::Stop { kind: found.kind.clone(), name: named::target(&found, name).to_owned() };
     // An endpoint that has failed keeps its record until it is stopped.
@@ -65,6 +68,7 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
             Err(error) => return Err(error.into()),
         },
     };
+
     let (kind, hint) =
         (noun(&found.kind), hint.map(|hint| format!("; {hint}")).unwrap_or_default());
     let text = match is_going(&found) {

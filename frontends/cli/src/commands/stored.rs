@@ -1,4 +1,6 @@
-//! `cluster store`. Its submodules let `submit`, `run` and `resume` continue the runs that other clusters have left in the store.
+//! `cluster store`: inspects and deletes what other clusters have left in the object store. The
+//! submodules also let `submit`, `run` and `resume` continue those clusters' runs, called *stored
+//! runs*.
 
 pub(super) mod adopt;
 mod clusters;
@@ -54,6 +56,7 @@ async fn list_runs(global: &Global, name: Option<Name>) -> Result<()> {
         found.runs.iter().for_each(|run| output::json(&document(run)));
         return Ok(());
     }
+
     let header = ["name", "id", "cluster", "state", "step", "submitted", "model"];
     let rows = found.runs.iter().map(row).collect();
     let projects = found.runs.iter().map(|run| run.project.as_str());

@@ -13,6 +13,7 @@ use crate::commands::job_file::{CHECKED_BYTES_MAX, read_job};
 use crate::commands::stored::adopt::Launched;
 use crate::commands::stored::launch::Launcher;
 use crate::commands::stored::resume::from_store;
+use crate::commands::submitted_file::SubmittedFile;
 use crate::commands::{cost, data, endpoints, jobs, library, registry, run, table, transform};
 use crate::context::{Access, free_run_folder, load_config, local_run_folder};
 use crate::embedded::{Embedded, EmbeddedOptions};
@@ -22,10 +23,11 @@ use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::waiting::announce;
 
-/// With --local, reading more than this twice would take longer than starting the job.
+/// The most data to check up front with --local. Reading more twice would take longer than starting
+/// the job.
 const CHECKED_LOCAL_BYTES_MAX: u64 = 512 << 10;
 
-/// How often to look whether a job has stopped.
+/// How often to check whether a job has stopped.
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `cluster submit`.
@@ -37,47 +39,62 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
         ))),
         false => Ok(()),
     };
-    if let Some(flow) = super::flow::of_file(args) {
-        refuse_resume("a flow")?;
-        return super::flow::start(global, &flow).await;
-    }
-    if super::pipeline::is_file(&args.job.path) {
-        refuse_resume("a pipeline")?;
-        return super::pipeline::submit(global, args).await;
-    }
-    if let Some(search) = super::tune::of_file(args)? {
-        refuse_resume("a search")?;
-        return super::tune::tune(global, &search).await;
-    }
-    if let Some(batch) = transform::of_file(args)? {
-        refuse_resume("a transform")?;
-        return transform::transform(global, &batch).await;
-    }
-    if let Some(trigger) = super::trigger::of_file(args)? {
-        refuse_resume("a trigger")?;
-        return super::trigger::create(global, &trigger).await;
-    }
-    if let Some(run) = run::of_file(args)? {
-        return run::run(global, &run, args.resume).await;
-    }
-    for command in ["register", "deploy"] {
-        let Some((origin, keys)) = table::in_file(args, command)? else { continue };
+    let cluster_command_options = |file, command: &str| {
+        let options = table::in_file(args, file, command)?;
         refuse_resume(&format!("[{command}]"))?;
-        return match command {
-            _ if args.local => {
-                Err(CliError::usage(format!("[{command}] needs a cluster, not --local")))
-            }
-            "register" => registry::register(global, &registry::of_table(&origin, &keys)?).await,
-            _ => endpoints::deploy(global, &endpoints::of_table(&origin, &keys)?).await,
-        };
+        if args.local {
+            return Err(CliError::usage(format!("[{command}] needs a cluster, not --local")));
+        }
+        Ok(options)
+    };
+
+    match SubmittedFile::read(&args.job.path) {
+        SubmittedFile::Flow => {
+            let flow = super::flow::of_file(args);
+            refuse_resume("a flow")?;
+            super::flow::start(global, &flow).await
+        }
+        SubmittedFile::Pipeline => {
+            refuse_resume("a pipeline")?;
+            super::pipeline::submit(global, args).await
+        }
+        SubmittedFile::Search => {
+            let search = super::tune::of_file(args)?;
+            refuse_resume("a search")?;
+            super::tune::tune(global, &search).await
+        }
+        SubmittedFile::Transform(file) => {
+            let batch = transform::of_file(args, file)?;
+            refuse_resume("a transform")?;
+            transform::transform(global, &batch).await
+        }
+        SubmittedFile::Trigger(file) => {
+            let trigger = super::trigger::of_file(args, file)?;
+            refuse_resume("a trigger")?;
+            super::trigger::create(global, &trigger).await
+        }
+        SubmittedFile::Run(file) => run::run(global, &run::of_file(args, file)?, args.resume).await,
+        SubmittedFile::Register(file) => {
+            let (origin, keys) = cluster_command_options(file, "register")?;
+            registry::register(global, &registry::of_table(&origin, &keys)?).await
+        }
+        SubmittedFile::Deploy(file) => {
+            let (origin, keys) = cluster_command_options(file, "deploy")?;
+            endpoints::deploy(global, &endpoints::of_table(&origin, &keys)?).await
+        }
+        SubmittedFile::Job => submit_job(global, args).await,
     }
+}
+
+async fn submit_job(global: &Global, args: &Submit) -> Result<()> {
     let mut spec = read_job(global, &args.job).await?;
     spec.experiment = args.experiment.clone().or(spec.experiment);
     if let Some(library) = library::of(&spec) {
         let command = library.command(&spec).map_err(CliError::usage)?;
         return library::submit(global, args, &command).await;
     }
-    // With --follow or --local, the output shows the report of the ranks, so only small data are
+
+    // With --follow or --local, the ranks' own data report is shown, so only small datasets are
     // checked here.
     let limit = if args.local { CHECKED_LOCAL_BYTES_MAX } else { CHECKED_BYTES_MAX };
     let found = data::read(&spec, (args.local || args.follow).then_some(limit))?;
@@ -88,6 +105,7 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
         return run_local(global, dir, slots, What::Submit { spec: &spec, resume: args.resume })
             .await;
     }
+
     let (access, _, client) = Access::connected(global).await?;
     let name = spec.name.as_str();
     let launcher = Launcher { global, access: &access, client: &client };
@@ -98,6 +116,7 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
         let status = follow(&client, name, global.json).await?;
         return conclude(global, name, &status, &access).await;
     }
+
     let reports = match &found {
         Some(found) => found.iter().map(|report| format!("{report}\n")).collect(),
         None => {
@@ -119,6 +138,7 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
         let dir = folder_to_resume_in(global, name)?;
         return run_local(global, dir, api::job::LANES_MAX, What::Resume(args)).await;
     }
+
     let (access, _, client) = Access::connected(global).await?;
     if let Some(adopted) = Box::pin(from_store(global, &access, &client, args)).await? {
         return follow_adopted(global, &access, &client, args, &adopted).await;
@@ -126,6 +146,7 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
     if args.attach {
         return attach(global, &client, name).await;
     }
+
     if let Some(job) =
         super::label::find(&client, name).await?.filter(|_| args.overrides.is_empty())
     {
@@ -142,13 +163,15 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
     report_resumed(global, &access, &client, name, args.follow).await
 }
 
-/// The folder of a local resume. It can be new if the store is elsewhere.
+/// Returns the state folder for a local resume. The folder may be new if the store is configured
+/// elsewhere.
 fn folder_to_resume_in(global: &Global, name: &str) -> Result<PathBuf> {
     let config = global.config.as_deref().map(crate::context::read_config).transpose()?;
     if config.is_some_and(|config| !config.store.uri.is_empty()) {
         let name: api::Name = name.trim_start_matches('@').parse()?;
         return Ok(global.dir.clone().unwrap_or_else(|| free_run_folder(name.as_str())));
     }
+
     let dir = global.dir.clone().ok_or_else(|| {
         CliError::usage("`cluster resume --local` needs --dir with the folder of the first run")
     })?;
@@ -169,13 +192,14 @@ async fn follow_adopted(
     if !args.attach {
         return report_resumed(global, access, client, name.as_str(), args.follow).await;
     }
+
     let ended =
         run::follow(global, client, &run::Started::of(adopted), &mut Signals::new()?, false)
             .await?;
     run::conclude(global, name, None, ended)
 }
 
-/// Says that a job or command is queued again, or follows it to its end.
+/// Reports that a job or command is queued again, or follows it until it ends.
 async fn report_resumed(
     global: &Global,
     access: &Access,
@@ -191,12 +215,13 @@ async fn report_resumed(
         }
         return conclude(global, name, &status, access).await;
     }
+
     let document = serde_json::json!({ "job": name, "state": "queued" });
     output::result(global, &document, &format!("`{name}` is queued again"));
     Ok(())
 }
 
-/// Resumes a command if that is necessary, and continues as `cluster run` does.
+/// Resumes a command if necessary, then follows its output as `cluster run` does.
 async fn attach(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
     let mut signals = Signals::new()?;
     let found = jobs::find(client, name, |one| matches!(one.spec, api::Spec::Command(_))).await?;
@@ -204,19 +229,20 @@ async fn attach(global: &Global, client: &ClusterClient, name: &str) -> Result<(
         CliError::usage(format!("--attach: `{name}` is not a command of `cluster run`"))
             .with_hint("--follow shows the progress of a job")
     })?;
+
     resume_unless_done(client, &format!("@{}", found.id), &[]).await?;
     let ended = run::follow(global, client, &started, &mut signals, false).await?;
     run::conclude(global, &found.name, None, ended)
 }
 
-/// The job of a local run.
+/// How a local run gets its job.
 #[derive(Clone, Copy)]
 enum What<'a> {
     Submit {
         spec: &'a JobSpec,
         resume: bool,
     },
-    /// A job of an earlier run.
+    /// Resume an earlier job or command.
     Resume(&'a Resume),
 }
 
@@ -225,6 +251,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
     let config = load_config(global)?;
     let mut signals = Signals::new()?;
     let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
+
     let command = Embedded::run(options, &mut signals, async |access, client, signals| {
         let mut is_new = false;
         let name = &match what {
@@ -244,7 +271,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
 
                 let found = jobs::find(&client, &name, |_| true).await?;
                 match changed(&client, &name, overrides).await? {
-                    // Only its result is printed.
+                    // Nothing will run: only the earlier result is printed.
                     None if found.status.phase == Phase::Succeeded => {}
                     spec => needs::admit(spec.as_ref().unwrap_or(&found.spec)).await?,
                 }
@@ -259,11 +286,14 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
                 name
             }
         };
+
         if !global.json {
             eprintln!("running job `{name}` in `{}`", dir.display());
         }
         let status = follow_or_stop(global, &client, name, signals).await?;
-        // Bad data give the same error as a check before the job, and the name stays free.
+
+        // If the job failed on bad data, report the same error as an up-front check would, and free
+        // the name.
         if let What::Submit { spec, .. } = what
             && is_new
             && status.phase == Phase::Failed
@@ -273,6 +303,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
             client.delete(KIND_JOB, name).await?;
             return Err(error);
         }
+
         let concluded = conclude(&global.local(), name, &status, &access).await;
         if status.phase == Phase::Stopped && !global.json {
             eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
@@ -280,6 +311,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
         concluded.map(|()| None)
     })
     .await?;
+
     match command {
         Some((name, ended)) => run::conclude(global, &name, Some(&dir), ended),
         None => Ok(()),
@@ -300,6 +332,7 @@ async fn follow_or_stop(
         status = &mut watching => return status,
         () = signals.wait() => {}
     }
+
     eprintln!("stopping, and saving a checkpoint; press Ctrl-C again to stop at once");
     client.stop::<JobSpec>(KIND_JOB, name).await?;
     tokio::select! {
@@ -308,15 +341,16 @@ async fn follow_or_stop(
     }
 }
 
-/// Resumes a job or command that failed or was stopped. If the whole cluster was interrupted, the job
-/// continues without this. If the job has succeeded, only its result is printed again.
+/// Resumes a job or command that failed or was stopped. A job that was interrupted along with the
+/// whole cluster continues by itself. For a job that has succeeded, only the result is printed
+/// again.
 async fn resume_unless_done(
     client: &ClusterClient,
     name: &str,
     overrides: &[String],
 ) -> Result<()> {
     let phase = async || Ok::<_, CliError>(jobs::find(client, name, |_| true).await?.status.phase);
-    // It was told to stop, and the process ended before it had stopped.
+    // The job may still be stopping if the previous process exited before it had stopped.
     let stopped = async {
         loop {
             match phase().await {
@@ -325,6 +359,7 @@ async fn resume_unless_done(
             }
         }
     };
+
     let now = announce("the job to stop", stopped).await?;
     if !overrides.is_empty() || now.is_terminal() && now != Phase::Succeeded {
         resume_changed(client, name, overrides).await?;
@@ -332,7 +367,7 @@ async fn resume_unless_done(
     Ok(())
 }
 
-/// Resumes a job or a command. Only the values of a job can change.
+/// Resumes a job or a command. Only jobs accept `overrides`.
 async fn resume_changed(client: &ClusterClient, name: &str, overrides: &[String]) -> Result<()> {
     crate::retired::warn_about_settings(None, overrides);
     match client.resume(name, changed(client, name, overrides).await?).await {
@@ -342,7 +377,7 @@ async fn resume_changed(client: &ClusterClient, name: &str, overrides: &[String]
     }
 }
 
-/// A job with other values, if there are any.
+/// Returns the job's spec with `overrides` applied, or `None` if there are no overrides.
 async fn changed(
     client: &ClusterClient,
     name: &str,
@@ -370,6 +405,7 @@ pub(super) async fn conclude(
     // The path of the weights file, or its URI on S3.
     let store = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
     let folder = fact.map(|fact| format!("{store}/{}", fact.key));
+
     if global.json {
         output::json(&serde_json::json!({
             "job": name,
@@ -391,16 +427,19 @@ pub(super) async fn conclude(
     } else if let (Some(fact), Some(folder)) = (fact, folder) {
         let (step, metrics) = (fact.step.0, output::metrics(&fact.metrics));
         output::line(&format!("job `{name}` succeeded at step {step}: {metrics}"));
-        // A login cannot open the files of the store.
+
+        // A user who is logged in with a key cannot open the store's files.
         let version = format!("{name}:{}", status.model_version.unwrap_or(1));
         let model = if is_login { version.clone() } else { format!("{folder}/model.safetensors") };
         let command = match is_login || (!global.is_local && status.model_version.is_some()) {
             true => format!("deploy {version}"),
             false => format!("serve {folder}"),
         };
+
         output::line(&format!("model: {model}"));
         output::line(&format!("sha256: {}", fact.sha256));
         output::line(&format!("serve it with: cluster {command}"));
     }
+
     outcome(name, status).map_err(CliError::told_by_result)
 }

@@ -1,4 +1,4 @@
-//! Tables of TOML files whose keys are the options of a command, such as `[run]`.
+//! Parses TOML tables whose keys are the options of a CLI command, such as `[run]`.
 
 use api::document;
 use clap::{Args, Command};
@@ -7,19 +7,17 @@ pub use requests::options::one_of;
 use crate::args::Submit;
 use crate::error::{CliError, Result};
 
-/// Options that belong to the command that reads the file.
+/// Options that belong to the command that reads the file, and are not allowed as keys.
 const NO_KEYS: [&str; 8] =
     ["config", "detach", "dir", "help", "json", "local", "project", "verbose"];
 
-/// The table `[COMMAND]` of a file that is submitted, if it has one, and where it is for messages.
-pub fn in_file(args: &Submit, command: &str) -> Result<Option<(String, toml::Table)>> {
-    let (path, origin) = (&args.job.path, args.job.path.display().to_string());
-    // Mistakes in the file are reported where jobs are read.
-    let text = document::read_text(path).unwrap_or_default();
-    let Ok(mut file) = document::parse::<toml::Table>(&text, &origin) else { return Ok(None) };
-    if !file.contains_key(command) {
-        return Ok(None);
-    }
+/// The table `[COMMAND]` of a file that is submitted, and where it is for messages.
+pub fn in_file(
+    args: &Submit,
+    mut file: toml::Table,
+    command: &str,
+) -> Result<(String, toml::Table)> {
+    let origin = args.job.path.display();
     api::job::apply(&mut file, &args.job.overrides)?;
     let wrong = |problem: String| CliError::usage(format!("`{origin}`: {problem}"));
     let Some(toml::Value::Table(table)) = file.remove(command) else {
@@ -30,11 +28,11 @@ pub fn in_file(args: &Submit, command: &str) -> Result<Option<(String, toml::Tab
             "a file with [{command}] has no other sections: move `{other}` into [{command}], or remove it"
         )));
     }
-    Ok(Some((format!("`{origin}`"), table)))
+    Ok((format!("`{origin}`"), table))
 }
 
-/// The options of `cluster COMMAND` in the table `[COMMAND]`. `words`: its other arguments. `origin`: where the table is,
-/// for messages.
+/// Parses a `[COMMAND]` table as the options of `cluster COMMAND`, followed by `positionals`.
+/// `origin` locates the table in error messages.
 pub fn options<T: Args>(
     origin: &str,
     command: &'static str,
@@ -44,7 +42,7 @@ pub fn options<T: Args>(
     named(origin, command, None, table, words)
 }
 
-/// The same for a command that may have a name before its options.
+/// Like [`parse_options`], for a command that may take a name before its options.
 pub fn named<T: Args>(
     origin: &str,
     command: &'static str,
@@ -56,6 +54,7 @@ pub fn named<T: Args>(
     if let Some(name) = table.keys().find(|name| NO_KEYS.contains(&name.as_str())) {
         return Err(wrong(format!("`{name}` is an option of `cluster submit`, not a key")));
     }
+
     let parser = T::augment_args(Command::new(command));
     let is_known = |name: &str| {
         parser.get_arguments().any(|it| {
@@ -74,6 +73,7 @@ pub fn named<T: Args>(
         let problem = format!("unknown key `{}`{}", name.escape_debug(), near.unwrap_or_default());
         return Err(wrong(problem).with_hint(hint));
     }
+
     let options = table.iter().flat_map(|(name, value)| option(name, value));
     let words = (!words.is_empty()).then(|| "--".to_owned()).into_iter().chain(words);
     let line = [command.to_owned()].into_iter().chain(name).chain(options).chain(words);
@@ -85,7 +85,7 @@ pub fn named<T: Args>(
     })
 }
 
-/// The same for a command whose only other argument is the key `model`.
+/// Like [`parse_options`], for a command whose only positional argument comes from the `model` key.
 pub fn with_model<T: Args>(origin: &str, command: &'static str, table: &toml::Table) -> Result<T> {
     let mut table = table.clone();
     let Some(toml::Value::String(model)) = table.remove("model") else {
@@ -94,7 +94,8 @@ pub fn with_model<T: Args>(origin: &str, command: &'static str, table: &toml::Ta
     options(origin, command, &table, vec![model])
 }
 
-/// A key as an option: `gpus = 1` is `--gpus=1`, and `env = { A = "b" }` is `--env=A=b`.
+/// Converts a key to command-line arguments: `gpus = 1` becomes `--gpus=1`, and `env = { A = "b" }`
+/// becomes `--env=A=b`.
 fn option(name: &str, value: &toml::Value) -> Vec<String> {
     let text = |value: &toml::Value| value.as_str().map_or(value.to_string(), str::to_owned);
     let option = |value: &toml::Value| format!("--{name}={}", text(value));

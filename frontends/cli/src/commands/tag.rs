@@ -1,4 +1,4 @@
-//! `cluster tag`: shows and changes the tags of anything.
+//! `cluster tag`: shows and changes the tags of any record.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,14 @@ use crate::reader::Reader;
 pub struct Tag {
     /// A job, a command, an endpoint, a schedule, a run, an experiment, or a model as NAME:VERSION.
     pub name: String,
-    /// Tags to add or replace. Without any, the present ones are shown.
+    /// Tags to add or replace. Without any, the current tags are shown.
     #[arg(value_name = "KEY=VALUE", value_parser = pair)]
     pub tags: Vec<(String, String)>,
     /// Remove this tag; can be repeated.
     #[arg(long, value_name = "KEY")]
     pub remove: Vec<String>,
-    /// What the name means, if several things have it [default: a job, then a command, then the others].
+    /// The kind of record, if several share the name [default: a job, then a command, then the
+    /// others].
     #[arg(long, value_parser = named::kind_parser())]
     pub kind: Option<String>,
 }
@@ -39,10 +40,12 @@ pub async fn tag(global: &Global, args: Tag) -> Result<()> {
     let found = named::find(&client, &kinds, &args.name, |_| true).await?;
     let target = named::target(&found, &args.name).to_owned();
     let (kind, Record { id, name, mut tags, .. }) = (&found.kind, found.envelope);
+
     if !args.tags.is_empty() || !args.remove.is_empty() {
         let set = args.tags.into_iter().collect();
         tags = client.tag(kind, &target, set, args.remove).await?.tags;
     }
+
     let text = match tags.is_empty() {
         true => format!("{kind} `{id}` has no tags"),
         false => format!("{kind} `{id}` has the tags {}", text(&tags)),
@@ -51,7 +54,7 @@ pub async fn tag(global: &Global, args: Tag) -> Result<()> {
     Ok(())
 }
 
-/// Tags in one line.
+/// Formats tags on one line.
 pub(super) fn text(tags: &BTreeMap<String, String>) -> String {
     let pairs = tags.iter().map(|(key, value)| output::cell(&format!("{key}={value}")));
     pairs.collect::<Vec<_>>().join(", ")

@@ -1,4 +1,6 @@
 //! The commands that manage a team: `cluster user`, `project`, `key` and `roles`.
+//!
+//! A *closed* location is a folder or URI that no project may access, such as a backup.
 
 pub mod file;
 pub mod key;
@@ -26,30 +28,33 @@ use crate::output;
 pub enum RolesCommand {
     /// Require a key, a session or the cluster's token for every request, and confine jobs to their projects.
     On {
-        /// Confine every task, refuse workers that cannot, and close the buckets that no project has claimed [default: as it is].
+        /// Confine every task, refuse workers that cannot, and close the buckets that no project
+        /// has claimed [default: unchanged].
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         strict: Option<bool>,
     },
-    /// Accept the earlier credentials again, and calls on loopback without any.
+    /// Accept the earlier credentials again, and loopback requests without credentials.
     Off,
-    /// Say whether roles are on, and which places are closed.
+    /// Show whether roles are on, and which locations are closed.
     Show,
-    /// Close a place to all projects. `cluster backup` and `cluster restore` do this for the places that they know.
+    /// Deny all projects access to a location. `cluster backup` and `cluster restore` do this for
+    /// the locations that they know.
     Close {
-        /// A folder, or an address such as s3://backups/monday.
+        /// A folder, or a URI such as s3://backups/monday.
         place: String,
     },
-    /// Open a closed place again, after its backup or its former store was deleted.
+    /// Reopen a closed location, once the backup or previous store in it has been deleted.
     Open {
         /// As shown by `cluster roles show`.
         place: String,
     },
-    /// Let webhooks go to a host or a network. With `--strict`, they go nowhere else.
+    /// Allow webhooks to a host or a network. With `--strict`, all other destinations are refused.
     AllowWebhooks {
-        /// Such as hooks.example.com, '*.example.com' or 10.1.0.0/16, perhaps with :PORT. Names allow only public addresses.
+        /// A destination such as hooks.example.com, '*.example.com' or 10.1.0.0/16, with an
+        /// optional :PORT. Host names allow only public addresses.
         to: String,
     },
-    /// Take that back.
+    /// Remove an allowed webhook destination.
     ForbidWebhooks {
         /// As shown by `cluster roles show`.
         to: String,
@@ -69,6 +74,7 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
         RolesCommand::Close { place } => close(&client, &address_of(&place)?).await?,
         RolesCommand::Open { place } => open(&client, &address_of(&place)?).await?,
     };
+
     let are_on = match client.record::<Roles>(Roles::ID).await {
         Err(ClientError::NotFound(_)) => false,
         found => found?.spec.are_on,
@@ -84,6 +90,7 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
         }
         (false, _) => "roles are off: only keys are confined to the roles of their users",
     };
+
     let lines =
         closed.iter().filter(|_| shows_places).map(|it| format!("\nclosed: {}", output::cell(it)));
     let webhooks = spec.webhooks.iter().filter(|_| shows_places);
@@ -98,6 +105,7 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
 async fn switch(client: &ClusterClient, are_on: bool, strict: Option<bool>) -> Result<PlacesSpec> {
     let (name, spec) = (Roles::ID.parse()?, RolesSpec { are_on });
     client.apply::<Roles>(name, &spec, BTreeMap::new(), Expected::Any).await?;
+
     let found = read_places(client).await?;
     match strict.filter(|is_strict| *is_strict != found.is_strict) {
         Some(is_strict) => change_places(client, |spec| spec.is_strict = is_strict).await,
@@ -107,13 +115,14 @@ async fn switch(client: &ClusterClient, are_on: bool, strict: Option<bool>) -> R
 
 async fn read_places(client: &ClusterClient) -> Result<PlacesSpec> {
     match client.record::<Places>(Places::ID).await {
-        // A leader of an earlier release does not know the kind.
+        // A leader on an earlier release does not know this record kind.
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => Ok(PlacesSpec::default()),
         found => Ok(found?.spec),
     }
 }
 
-/// It is sent also if nothing changes, so that a caller without the right is refused.
+/// Applies `change` to the policy, creating it if necessary. The request is sent even if nothing
+/// changes, so that a caller without permission is refused.
 async fn change_places(
     client: &ClusterClient,
     mut change: impl FnMut(&mut PlacesSpec),
@@ -133,6 +142,7 @@ async fn change_places(
             created => return Ok(created?.spec),
         }
     }
+
     let changed = client.update::<Places, CliError>(Places::ID, |it| {
         change(&mut it.spec);
         Ok(())
@@ -148,6 +158,7 @@ async fn allow_webhooks(client: &ClusterClient, to: &str, is_allowed: bool) -> R
         spec.webhooks.extend(is_allowed.then(|| to.to_owned()));
     });
     let changed = changed.await?;
+
     if is_allowed || was_allowed {
         return Ok(changed);
     }
@@ -155,7 +166,7 @@ async fn allow_webhooks(client: &ClusterClient, to: &str, is_allowed: bool) -> R
         .with_hint("`cluster roles show` lists them"))
 }
 
-/// A folder or an address, as the list of closed places has it.
+/// Converts a folder or URI to the form used in the list of closed locations.
 pub(super) fn address_of(place: &str) -> Result<String> {
     let path = place.strip_prefix("file://").or_else(|| (!place.contains("://")).then_some(place));
     Ok(places::plain(&match path {
@@ -164,7 +175,7 @@ pub(super) fn address_of(place: &str) -> Result<String> {
     }))
 }
 
-/// Closes a place, also while roles are off: they may be turned on later.
+/// Closes a location, even while roles are off, because they may be turned on later.
 pub(super) async fn close(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
     change_places(client, |spec| places::close(&mut spec.closed, uri)).await
 }
@@ -176,6 +187,7 @@ async fn open(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
         spec.closed.retain(|place| place != uri);
     });
     let changed = changed.await?;
+
     let text = format!("`{uri}` is not among the closed places");
     if was_closed {
         Ok(changed)
@@ -184,12 +196,12 @@ async fn open(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
     }
 }
 
-/// A client that has chosen no project. The one in `--project` may not exist yet.
+/// Connects without selecting a project, because the one given with `--project` may not exist yet.
 async fn whole(global: &Global) -> Result<ClusterClient> {
     Ok(connect(global).await?.in_project(""))
 }
 
-/// Deletes a record. `done`: the verb for that.
+/// Deletes a record and reports it with `verb`, such as "revoked".
 async fn remove<K: Kind>(
     global: &Global,
     client: &ClusterClient,

@@ -1,4 +1,7 @@
-//! `cluster train`: from a table to a model, and to a monitored endpoint. It writes a flow and a pipeline, and runs these.
+//! `cluster train`: trains a model on a table, and optionally deploys it to a monitored endpoint.
+//!
+//! A short *draft* run first checks the table and proposes a *flow* (the data preparation steps).
+//! The command then writes that flow and a pipeline to a folder, and runs the pipeline.
 
 mod draft;
 mod files;
@@ -41,14 +44,14 @@ use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
 use crate::{http, output};
 
-/// Starting and ending alone take several seconds.
+/// The shortest allowed --time. Startup and shutdown alone take several seconds.
 const SECONDS_MIN: u64 = 10;
-/// What it takes to start the job, to store and register its model, and to stop a cluster.
+/// The time needed to start the job, store and register its model, and stop the cluster.
 const AROUND_JOB: Duration = Duration::from_secs(3);
-/// The least time in which the job can try a model, after it has read its table.
+/// The minimum time that the job needs to try one model after reading the table.
 const SEARCH_MIN: Duration = Duration::from_secs(2);
 
-/// `cluster train`.
+/// Arguments of `cluster train`.
 #[derive(Debug, Args)]
 pub struct Train {
     /// The table: a file or a folder of CSV, Parquet, JSON or Excel, as a path or as s3://bucket/key. Or a flow.toml.
@@ -66,28 +69,29 @@ pub struct Train {
     options: Options,
 }
 
-/// What the command does, as far as it is known without a cluster.
+/// Everything about a training that can be worked out before connecting to a cluster.
 struct Plan<'a> {
     args: &'a Train,
     begun: Instant,
     name: Name,
     folder: Folder,
     training: Training,
-    /// The address of the user's own flow.
+    /// The URI of the user's own flow file, or `None` if the flow is generated.
     flow: Option<String>,
     secrets: Vec<(String, Secret)>,
 }
 
-/// The cluster, while it runs.
+/// A connection to the cluster that runs the training.
 struct Cluster {
     access: Access,
     section: StoreSection,
     client: ClusterClient,
-    /// Whether it runs in this process.
+    /// Whether the cluster runs inside this process.
     is_own: bool,
 }
 
-/// Runs it on the cluster, or else starts that of `cluster up` for as long as it needs it.
+/// Trains on the existing cluster. If there is none, runs the `cluster up` cluster in this process
+/// for as long as it is needed.
 pub async fn train(global: &Global, args: &Train) -> Result<()> {
     let (plan, mut signals) = (Plan::new(args)?, Signals::new()?);
     let (dir, mut has_begun) = (cluster_dir(global), false);
@@ -98,15 +102,19 @@ pub async fn train(global: &Global, args: &Train) -> Result<()> {
             return Ok(());
         };
         has_begun = true;
-        plan.run(global, &cluster, (&draft, seconds), signals).await
+        plan.run(global, &cluster, &draft, seconds, signals).await
     };
+
     let Some(options) = place::to_start(global, args.deploy)? else {
         return work(false, &mut signals).await;
     };
+
     let is_new = !dir.exists();
     let in_cluster = async |_, _, signals: &mut Signals| work(true, signals).await;
     let ended = Embedded::run(options, &mut signals, in_cluster).await;
-    // It has no records, unless an error refers to one.
+
+    // Remove an unused new cluster's folder. It holds no records, unless a failed draft run left
+    // one for its log.
     let is_empty = ended.as_ref().err().is_none_or(|it| it.class() != ExitClass::JobFailed);
     if is_new && !has_begun && is_empty && !is_running(&dir) {
         let _ = std::fs::remove_dir_all(&dir);
@@ -114,7 +122,7 @@ pub async fn train(global: &Global, args: &Train) -> Result<()> {
     ended
 }
 
-/// The addresses of all files that a training reads.
+/// Returns the URIs of all tables that a training reads.
 fn tables(training: &Training) -> Vec<String> {
     let of_flow = training.flow.iter().flat_map(|flow| flow.channels().into_values());
     training.data.iter().chain(&training.test).cloned().chain(of_flow).collect()
@@ -128,22 +136,25 @@ impl<'a> Plan<'a> {
                 "--time {seconds}s is too short to start a job and train: expected at least {SECONDS_MIN}s"
             )));
         }
+
         let uri = address("table", &args.file)?;
         let own_flow =
             uri.strip_prefix("file://").filter(|it| it.ends_with(".toml")).map(Path::new);
         training.flow = own_flow.map(|path| flow::located(path.to_owned(), vec![])).transpose()?;
         training.data =
             training.flow.as_ref().map_or(Some(uri.clone()), |flow| flow.channels().remove(SOURCE));
+
         let tables = tables(&training);
         for path in tables.iter().filter_map(|uri| uri.strip_prefix("file://")) {
             Path::new(path).metadata().or_usage(format!("cannot read `{}`", output::cell(path)))?;
         }
+
         let parent = own_flow.and_then(Path::parent);
         let usual = match parent.filter(|_| uri.ends_with(&format!("/{FLOW_FILE}"))) {
             Some(parent) => files::name_after(&parent.to_string_lossy()),
             None => files::name_after(&uri),
         };
-        // A flow that an earlier training has written stays with its pipeline.
+        // A flow written by an earlier training keeps using the folder that has its pipeline.
         let folder_of = |name: &Name| match parent.filter(|it| it.ends_with(name.as_str())) {
             Some(_) => {
                 let parent = Path::new(&args.file).parent().filter(|it| *it != Path::new(""));
@@ -151,6 +162,7 @@ impl<'a> Plan<'a> {
             }
             None => Folder::at(PathBuf::from(name.as_str())),
         };
+
         let given = args.name.clone().or_else(|| training.flow.as_ref()?.name.clone());
         let name = match given {
             Some(name) => name,
@@ -159,6 +171,7 @@ impl<'a> Plan<'a> {
             }
             None => usual.parse()?,
         };
+
         let folder = folder_of(&name)?;
         if folder.is_taken(tables.iter()) {
             return Err(CliError::usage(format!(
@@ -166,14 +179,17 @@ impl<'a> Plan<'a> {
                  another current folder"
             )));
         }
+
         training.command(name.clone()).map_err(CliError::usage)?;
         let secrets =
             flow::secrets(&training.flow.clone().unwrap_or_default(), &args.options.secret)?;
+
         let drafted = own_flow.is_none().then_some(FLOW_FILE);
         drafted
             .into_iter()
             .chain([PIPELINE_FILE, PAGE_FILE])
             .try_for_each(|it| folder.check(it))?;
+
         training.source = own_flow.is_none().then(|| folder.reference(&uri));
         let flow = own_flow.is_some().then(|| uri.clone());
         Ok(Self { args, begun, name, folder, training, flow, secrets })
@@ -187,13 +203,16 @@ impl<'a> Plan<'a> {
                 format!("the cluster has {what} named `{name}`: choose another --name{other}");
             Err(CliError::new(ExitClass::Conflict, text))
         };
+
         let saved = client.record::<Pipeline>(name).await.optional()?;
         if let Some(steps) = saved.as_ref().map(|it| &it.spec.definition.steps) {
-            let has_own_steps = steps.iter().any(|it| !files::STEPS.contains(&it.name.as_str()));
+            let has_own_steps =
+                steps.iter().any(|it| !requests::training::is_generated_step(&it.name));
             if has_own_steps || !json!(steps).to_string().contains(MODULE) {
                 return taken("another pipeline", "");
             }
         }
+
         if self.args.deploy
             && let Some(endpoint) = client.record::<Endpoint>(name).await.optional()?
             && endpoint
@@ -205,7 +224,9 @@ impl<'a> Plan<'a> {
         {
             return taken("an endpoint of another model", "");
         }
-        // Many tables are named `data.csv` or `train.csv`.
+
+        // A default name can collide by accident, because many tables are named `data.csv` or
+        // `train.csv`.
         let is_by_chance = self.args.name.is_none() && !self.folder.has_pipeline();
         if is_by_chance
             && (saved.is_some() || client.record::<ModelGroup>(name).await.optional()?.is_some())
@@ -218,7 +239,8 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Checks the table and writes the files. Returns the draft and the seconds that are left, if there is more to do.
+    /// Checks the table and writes the flow and the pipeline. Returns the draft and the job's time
+    /// limit in seconds, or `None` with --write-only.
     async fn prepare(
         &self,
         global: &Global,
@@ -227,6 +249,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Option<(Draft, Option<u64>)>> {
         let Self { name, folder, args, .. } = self;
         self.check_name(&cluster.client).await?;
+
         let mut uploads = Uploads::new(global, &cluster.section, name).await;
         let (mut training, mut tables) = (self.training.clone(), BTreeMap::new());
         let checked = async {
@@ -244,11 +267,13 @@ impl<'a> Plan<'a> {
                 return Err(error);
             }
         };
+
         let (problem, rows) = (report::problem(&draft.report), report::rows(&draft.report));
         eprintln!("{}", output::cell(&format!("predicting {problem}; {rows}")));
         for warning in report::warnings(&draft.report) {
             eprintln!("warning: {}", output::cell(&warning));
         }
+
         let outputs = match cluster.section.encryption == Default::default() {
             true => None,
             false => Some(crate::context::files(global).await + &runs_folder(name)),
@@ -264,7 +289,7 @@ impl<'a> Plan<'a> {
             outputs,
             deploys: args.deploy,
         };
-        if args.deploy && !pipeline.monitors() {
+        if args.deploy && !pipeline.builder().monitors() {
             let why = match training.horizon {
                 Some(_) => "monitors cannot watch a forecast: schedule the pipeline instead",
                 None => "its baseline must be a file",
@@ -277,6 +302,7 @@ impl<'a> Plan<'a> {
                 output::cell(&folder.file(PIPELINE_FILE).to_string_lossy())
             );
         }
+
         if self.flow.is_none() {
             let note = format!(
                 "# In a run of {PIPELINE_FILE}, its parameter `data` replaces the `uri` of the source.\n"
@@ -287,6 +313,7 @@ impl<'a> Plan<'a> {
         if !args.write_only {
             return Ok(Some((draft, seconds)));
         }
+
         let mut document = draft.report;
         document["files"] = self.files(false);
         let local = if cluster.is_own { "`cluster up` starts a cluster, and " } else { "" };
@@ -306,17 +333,20 @@ impl<'a> Plan<'a> {
         let command = Training { is_draft: true, ..training.clone() }.command(name);
         let secrets = run::encrypt(&cluster.access, &self.secrets).await?;
         let mut command = CommandSpec { secrets, ..command.map_err(CliError::usage)? };
-        // Otherwise the other workers would install their packages in the time of the training.
+
+        // Use all workers, so that they install their packages now and not during the training.
         python::automl::spread(&mut command, &cluster.client.workers().await?);
         let store = Store::open(&cluster.section, &cluster.section.uri)?;
         draft::run(&cluster.client, &store, &command, signals).await
     }
 
-    /// The time for the job, so that the whole command ends soon after its own.
+    /// Returns the job's time limit, chosen so that the whole command overruns --time only
+    /// slightly.
     fn seconds_left(&self, draft: &Draft) -> Result<Option<u64>> {
-        let Some(limit) = files::limit(&self.training).map(Duration::from_secs) else {
+        let Some(limit) = requests::training::limit(&self.training).map(Duration::from_secs) else {
             return Ok(None);
         };
+
         let spent = self.begun.elapsed().saturating_sub(draft.waited);
         let left = limit.saturating_sub(spent + AROUND_JOB.saturating_sub(limit / 10));
         let needed = draft.reading + SEARCH_MIN;
@@ -331,7 +361,7 @@ impl<'a> Plan<'a> {
         Ok(Some(left.as_secs()))
     }
 
-    /// The paths of the files, by what they are.
+    /// Returns the paths of the flow, the pipeline and the report, as a JSON object.
     fn files(&self, has_page: bool) -> Value {
         let flow = self
             .flow
@@ -341,7 +371,7 @@ impl<'a> Plan<'a> {
         json!({ "flow": flow, "pipeline": self.folder.file(PIPELINE_FILE), "report": page })
     }
 
-    /// Those that it has written, for people.
+    /// Lists the generated files, separated by commas.
     fn listed(&self, has_page: bool) -> String {
         let all = [
             self.flow.is_none().then_some(FLOW_FILE),
@@ -352,19 +382,21 @@ impl<'a> Plan<'a> {
         Vec::from_iter(all.into_iter().flatten().map(shown)).join(", ")
     }
 
-    /// Runs the pipeline, and reports.
+    /// Runs the pipeline and prints the report.
     async fn run(
         &self,
         global: &Global,
         cluster: &Cluster,
-        (draft, seconds): (&Draft, Option<u64>),
+        draft: &Draft,
+        seconds: Option<u64>,
         signals: &mut Signals,
     ) -> Result<()> {
         let (client, file) = (&cluster.client, self.folder.file(PIPELINE_FILE));
         let parameters = Vec::from_iter(seconds.map(|it| format!("seconds={it}")));
         let id = pipeline::start_fresh(global, client, &file, parameters).await?;
         eprintln!("started run `{id}` of {}", output::cell(&file.to_string_lossy()));
-        // With --json, the result is the only document.
+
+        // Print progress as text even with --json, so that the result is the only JSON document.
         let (plain, bar) = (Global { json: false, ..global.clone() }, pipeline::bar(global));
         let mut following = std::pin::pin!(pipeline::follow(&plain, client, &id, &bar));
         let (run, outcome) = tokio::select! {
@@ -380,7 +412,8 @@ impl<'a> Plan<'a> {
                 signals.or_exit(following).await?
             }
         };
-        // The model is worth a report, also if a later step has failed.
+
+        // Report on a registered model even if a later step failed.
         let Some(model) = property(&run, "register", "model") else { return outcome };
         let document = self.report(cluster, &run, model, draft).await?;
         match global.json {
@@ -389,13 +422,14 @@ impl<'a> Plan<'a> {
                 report::show(&document);
                 let is_refused =
                     run.status.steps.get("refuse").is_some_and(|it| it.state == StepState::Failed);
-                // With the same time, the model comes from the cache.
+                // With the same time limit, the model comes from the pipeline cache.
                 let time = seconds.map(|it| format!(" -p seconds={it}")).unwrap_or_default();
                 let anyway =
                     is_refused.then(|| format!("{}{time} -p min_gain=-1", self.folder.command()));
                 self.tell_next(cluster, &document, anyway).await?;
             }
         }
+
         outcome.map_err(CliError::told_by_result)?;
         if cluster.is_own && self.args.deploy {
             eprintln!(
@@ -406,7 +440,8 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// The job's report with all that the command has made. It also writes the page.
+    /// Returns the job's report, extended with everything that this command created. Also writes
+    /// report.html.
     async fn report(
         &self,
         Cluster { access, section, client, .. }: &Cluster,
@@ -418,13 +453,16 @@ impl<'a> Plan<'a> {
         let key = model::flat(&client.record::<Model>(model).await?).fact.key;
         let tree = Tree::of_model(&store, &key).await?;
         let mut document = draft::report_in(&store, &tree).await?;
+
         report::merge(&mut document, &draft.report);
         report::warn_of_short_search(&mut document, self.training.trials);
         document["model"] = json!(model);
+
         let pictures = draft::text_in(&store, &tree, "pictures.json").await?;
         let written = self.folder.write(PAGE_FILE, &report::page(&document, &pictures));
         let written = written.inspect_err(|error| eprintln!("warning: {}", error.message()));
         document["files"] = self.files(written.is_ok());
+
         document["run"] = json!(run.id);
         document["state"] = json!(run.status.phase);
         document["reason"] = json!(run.status.reason);
@@ -440,7 +478,8 @@ impl<'a> Plan<'a> {
         Ok(document)
     }
 
-    /// This command for the flow. The options for the draft are in the flow by now.
+    /// Returns the command that trains again from the flow file. Options that only affect the draft
+    /// are omitted, because the flow now includes them.
     fn again(&self) -> String {
         let (args, options) = (self.args, &self.args.options);
         let number = |given: Option<u32>| given.map(|it| it.to_string());
@@ -457,6 +496,7 @@ impl<'a> Plan<'a> {
             ("time-column", options.time_column.clone()),
             ("frequency", options.frequency.clone()),
         ];
+
         let all = (single.into_iter().filter_map(|(key, value)| Some((key, value?))))
             .chain(options.series.iter().map(|it| ("series", it.clone())))
             .chain(options.secret.iter().map(|it| ("secret", it.clone())));
@@ -465,7 +505,8 @@ impl<'a> Plan<'a> {
         format!("cluster train {flow}{flags}{}", if args.deploy { " --deploy" } else { "" })
     }
 
-    /// `anyway`: the command that deploys a model which the pipeline has refused.
+    /// Prints the generated files, the endpoint, and commands to try next. `force_deploy_command`
+    /// is set if the pipeline refused to deploy the model.
     async fn tell_next(
         &self,
         cluster: &Cluster,
@@ -474,6 +515,7 @@ impl<'a> Plan<'a> {
     ) -> Result<()> {
         let (name, endpoint) = (&self.name, &document["endpoint"]);
         output::line(&format!("\nwrote {}", self.listed(!document["files"]["report"].is_null())));
+
         if let Some(url) = endpoint["url"].as_str() {
             let needs_key =
                 url.starts_with("https:") || cluster.client.whoami().await?.are_roles_on;
@@ -487,8 +529,9 @@ impl<'a> Plan<'a> {
                 output::line("  `cluster key create` makes a KEY");
             }
         }
+
         let is_stopping = cluster.is_own && endpoint.is_null();
-        // A forecast has no answer for each row.
+        // A forecast has no per-row prediction to join with the input.
         let join = if self.training.horizon.is_none() { " --join" } else { "" };
         let deploy = match anyway {
             Some(line) => (true, line, "deploy it anyway"),
@@ -510,15 +553,17 @@ impl<'a> Plan<'a> {
             ),
             (true, self.again(), "train again, after you have edited the flow"),
         ];
+
         output::line("\nnext:");
         let rows =
-            next.into_iter().filter(|it| it.0).map(|(_, line, what)| vec![line, what.into()]);
+            next.into_iter().filter(|(applies, ..)| *applies).map(|(_, command, purpose)| vec![command, purpose.into()]);
         output::rows(rows.collect());
         Ok(())
     }
 }
 
-/// Replaces the addresses of this machine by those of copies. Returns those of the flow's other tables.
+/// Uploads the local tables and replaces their URIs in `training` with the copies' URIs. Returns
+/// the new URIs of the flow's additional tables, by name.
 async fn upload(
     training: &mut Training,
     uploads: &mut Uploads<'_>,
@@ -526,6 +571,7 @@ async fn upload(
     for uri in training.data.iter_mut().chain(&mut training.test) {
         *uri = uploads.send(uri).await?;
     }
+
     let mut copies = BTreeMap::new();
     for (name, keys) in training.flow.iter_mut().flat_map(|flow| &mut flow.tables) {
         if let Some(Value::String(uri)) = keys.get_mut("uri")
@@ -538,7 +584,7 @@ async fn upload(
     Ok(copies)
 }
 
-/// A property of a step that has succeeded.
+/// Returns a string property of a successful step.
 fn property<'a>(run: &'a RecordOf<PipelineRun>, step: &str, name: &str) -> Option<&'a str> {
     run.status.steps.get(step)?.properties[name].as_str()
 }

@@ -1,4 +1,4 @@
-//! `cluster transform`: a model answers all records of some files.
+//! `cluster transform`: batch inference over all records in a set of files.
 
 use std::num::NonZeroU32;
 
@@ -28,7 +28,7 @@ use crate::{follow, output};
 
 const GPUS_HELP: &str = "GPUs of each instance [default: as for a replica of the model, unless --cpus or --memory is given]";
 
-/// A batch transform.
+/// Arguments of `cluster transform`.
 #[derive(Clone, Debug, Args)]
 #[command(mut_arg("gpus", |gpus| gpus.help(GPUS_HELP)))]
 pub struct Transform {
@@ -37,10 +37,11 @@ pub struct Transform {
     /// A file or a folder, as a path or as s3://bucket/key.
     #[arg(long, value_name = "URI")]
     data: String,
-    /// The folder that gets NAME.out for each file. For a single file, also a name such as scores.csv.
+    /// The output folder, which gets NAME.out for each file. For a single input file, this can be a
+    /// file name such as scores.csv.
     #[arg(long, value_name = "URI")]
     output: String,
-    /// The name of the transform [default: that of the model, and a random number].
+    /// The name of the transform [default: the model's name with a random suffix].
     #[arg(long)]
     name: Option<Name>,
     /// Number of processes that share the data, or a range such as 1..4 [default: 1].
@@ -49,83 +50,85 @@ pub struct Transform {
     /// The part of each record that the model gets, such as '$[1:]', "$['age','income']" or '$.features'.
     #[arg(long, value_name = "PATH")]
     input_filter: Option<JsonPath>,
-    /// Write each record with its answer.
+    /// Write each input record together with its prediction.
     #[arg(long)]
     join: bool,
     /// The part of each result that is written, such as '$[0,-1]'.
     #[arg(long, value_name = "PATH")]
     output_filter: Option<JsonPath>,
-    /// Whether CSV begins with the names of its columns; `repeat` sends them with each request [default: yes if
+    /// Whether CSV data has a header row; `repeat` sends it with each request [default: yes if
     /// there are names above numbers].
     #[arg(long, value_parser = one_of::<Header>(&["yes", "no", "repeat"]))]
     header: Option<Header>,
-    /// The type of the data [default: by the name of each file].
+    /// The content type of the data [default: inferred from each file name].
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// The type that the answers should have [default: the model's choice].
+    /// The content type of the responses [default: the model's choice].
     #[arg(long, value_name = "TYPE")]
     accept: Option<String>,
-    /// What a record is; `none` sends each file whole [default: by its type].
+    /// How to split files into records; `none` sends each file whole [default: by content type].
     #[arg(long, value_parser = one_of::<Split>(&["none", "line", "recordio", "tfrecord"]))]
     split: Option<Split>,
-    /// `line` writes one line for each record; `none` writes the answers as they are, unchecked [default: line, unless
-    /// files are sent whole].
+    /// `line` writes one line per record; `none` writes the responses as they are, unchecked
+    /// [default: line, unless files are sent whole].
     #[arg(long, value_parser = one_of::<Assemble>(&["line", "none"]))]
     assemble: Option<Assemble>,
-    /// Most records in a request [default: as many as fit].
+    /// The maximum records per request [default: as many as fit].
     #[arg(long, value_name = "N")]
     records: Option<NonZeroU32>,
-    /// Largest request, such as 1MiB [default: up to 256 KiB, or one larger record].
+    /// The maximum request size, such as 1MiB [default: up to 256 KiB, or one larger record].
     #[arg(long, value_name = "SIZE")]
     payload: Option<ByteSize>,
-    /// Requests that each process sends at once [default: what suits the model].
+    /// Concurrent requests per process [default: depends on the model].
     #[arg(long, value_name = "N")]
     concurrency: Option<NonZeroU32>,
-    /// How long an answer may take [default: 10m].
+    /// The timeout for each request [default: 10m].
     #[arg(long, value_name = "TIME")]
     timeout: Option<Span>,
-    /// How often a request is repeated after a time-out or an error of the server [default: 3].
+    /// How many times to retry a request after a timeout or a server error [default: 3].
     #[arg(long, value_name = "N")]
     retries: Option<u32>,
     #[command(flatten)]
     resources: Resources,
-    /// Stop it when it has run for so long.
+    /// Stop the transform after it has run this long.
     #[arg(long, value_name = "TIME")]
     max_time: Option<Span>,
-    /// Set a variable for the program of the model.
+    /// Set an environment variable for the model's program.
     #[arg(long, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// Leave the list of its files in this folder, so that a monitor checks them. The data and the output must be in S3.
+    /// Write the list of processed files to this folder, for a monitor to check. The data and the
+    /// output must be in S3.
     #[arg(long, value_name = "S3_URI")]
     capture: Option<String>,
     /// Give the transform a tag.
     #[arg(long, value_name = "KEY=VALUE")]
     tag: Vec<String>,
-    /// Print its name and return at once.
+    /// Print the transform's name and return without waiting.
     #[arg(long, short)]
     detach: bool,
 }
 
-/// The transform of a file with a table `[transform]`, if it has one.
-pub fn of_file(args: &Submit) -> Result<Option<Transform>> {
-    let Some((origin, table)) = table::in_file(args, "transform")? else { return Ok(None) };
+/// The transform of a file with a table `[transform]`.
+pub fn of_file(args: &Submit, file: toml::Table) -> Result<Transform> {
+    let (origin, table) = table::in_file(args, file, "transform")?;
     if args.local || args.experiment.is_some() {
         return Err(CliError::usage("a transform takes neither --local nor --experiment"));
     }
-    Ok(Some(Transform { detach: !args.follow, ..of_table(&origin, &table)? }))
+    Ok(Transform { detach: !args.follow, ..of_table(&origin, &table)? })
 }
 
-/// The options in a table `[transform]`. `origin`: where it is, for messages.
+/// Parses a `[transform]` table. `origin` locates the table in error messages.
 pub fn of_table(origin: &str, table: &toml::Table) -> Result<Transform> {
     table::with_model(origin, "transform", table)
 }
 
-/// An absolute address. One that begins with a placeholder stays as it is.
+/// Converts a path to an absolute URI. A path that begins with a placeholder is left unchanged.
 pub(super) fn address(name: &str, text: &str) -> Result<String> {
     Ok(requests::options::address(name, text)?)
 }
 
-/// The record that the options describe. Neither the model nor the data need to exist yet.
+/// Builds the transform that a pipeline, schedule or trigger starts. Neither the model nor the data
+/// need exist yet.
 #[allow(clippy::unused_async, reason = "as for the other tables")]
 pub async fn child(_: &Global, args: &Transform) -> Result<Child> {
     Ok(Child::Record(apply(args.clone())?))
@@ -151,6 +154,7 @@ fn apply(args: Transform) -> Result<Apply> {
         assemble: args.assemble,
         ..Batch::default()
     };
+
     let spec = TransformSpec {
         model: args.model,
         batch,
@@ -165,6 +169,7 @@ fn apply(args: Transform) -> Result<Apply> {
         ..TransformSpec::default()
     };
     spec.check().map_err(CliError::usage)?;
+
     let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
     Ok(Apply { tags, expected: Expected::Absent, ..Apply::new(KIND_TRANSFORM, name, json!(spec)) })
 }
@@ -172,9 +177,10 @@ fn apply(args: Transform) -> Result<Apply> {
 /// `cluster transform`.
 pub async fn transform(global: &Global, args: &Transform) -> Result<()> {
     let (mut apply, client) = (apply(args.clone())?, connect(global).await?);
-    // The data of a model of SageMaker's API may have changed in S3.
+    // Resolve the model now: one created through the SageMaker API may have changed in S3.
     apply.spec["model"] = json!(models::deployable(global, &client, &args.model).await?);
     let record = client.applied::<Kind>(apply).await?;
+
     if args.detach {
         let text =
             format!("started transform `{0}`; `cluster follow {0}` shows its progress", record.id);
@@ -184,18 +190,20 @@ pub async fn transform(global: &Global, args: &Transform) -> Result<()> {
     watch(global, &client, &record.id).await
 }
 
-/// Shows the progress of a transform and its result. It continues after Ctrl-C.
+/// Shows a transform's progress and result. Ctrl-C leaves the transform running.
 pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
     let ended =
         follow::or_leave(client, KIND_TRANSFORM, name, global.json, "shows its progress").await?;
     let record: RecordOf<Kind> =
         ended.record().map_err(|error| CliError::internal(error.to_string()))?;
+
     follow::outcome_of(&ended).map_err(|error| match record.status.command {
         Some(_) => error.with_hint(format!(
             "`cluster logs {name}` shows the output of the model; `cluster resume {name}` continues with the same options"
         )),
         None => error,
     })?;
+
     record.status.warning.iter().for_each(|it| eprintln!("warning: {}", output::cell(it)));
     let (reason, to) = (&record.status.reason, &record.spec.batch.output);
     let to = output::cell(to.strip_prefix("file://").unwrap_or(to));
@@ -203,12 +211,13 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
     Ok(())
 }
 
-/// The transform with this name, unless a later job or command has taken the name.
+/// Finds the transform with this name, unless a later job or command has reused the name.
 pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<RecordOf<Kind>>> {
     let found = match client.record::<Kind>(name).await {
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => return Ok(None),
         found => found?,
     };
+
     let newest = super::named::if_any(client.workload(api::records::KIND_WORKLOAD, name).await)?;
     let is_own = |id: &Name| found.status.command.as_ref().is_none_or(|own| own == id);
     let is_meant = newest.is_none_or(|workload| is_own(&workload.id));
@@ -225,10 +234,12 @@ pub async fn resume(client: &ClusterClient, found: RecordOf<Kind>) -> Result<()>
         );
         return Err(CliError::new(api::ExitClass::Conflict, text));
     };
+
     if desired == Desired::Stopped && status.phase.is_terminal() {
         client.apply::<Kind>(name, &spec, Default::default(), Expected::Any).await?;
     }
     client.resume(format!("@{command}"), None).await?;
+
     let is_open = move |now: &RecordOf<Kind>| now.status.ended_ms != status.ended_ms;
     client.wait_until(KIND_TRANSFORM, &id, is_open).await?;
     Ok(())

@@ -1,4 +1,5 @@
-//! `cluster trigger`: runs and webhooks for new objects and for changes in the cluster.
+//! `cluster trigger`: starts runs or calls webhooks when new objects appear or the cluster's
+//! records change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,18 +29,18 @@ use crate::{output, waiting};
 /// `cluster trigger …`.
 #[derive(Debug, Subcommand)]
 pub enum TriggerCommand {
-    /// Wait for new objects or for changes of records, and then start a run or call a webhook.
+    /// Start a run or call a webhook whenever new objects appear or records change.
     #[command(after_help = EXAMPLES)]
     Create(Box<Create>),
     /// List the triggers.
     List,
     /// Show a trigger with its last runs and its failures.
     Show(Named),
-    /// Let its events wait until it is resumed.
+    /// Hold a trigger's events until it is resumed.
     Pause(Named),
     /// Continue a trigger that was paused or stopped.
     Resume(Named),
-    /// Stop a trigger and its runs, and drop the events that wait. The runs and their logs are kept.
+    /// Stop a trigger and its runs, and drop its pending events. The runs and their logs are kept.
     Stop(Named),
     /// Stop a trigger, and delete it with all its runs, their checkpoints and their logs. Models are kept.
     Delete(Named),
@@ -50,7 +51,7 @@ const EXAMPLES: &str = "Examples:
   cluster trigger create ship --on model --filter 'approval = approved' --pass MODEL=id -- ./ship.sh
   cluster trigger create alarm --on job,command --filter 'state = failed' --webhook https://host/hook --secret KEY";
 
-/// `cluster trigger create`.
+/// Arguments of `cluster trigger create`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true).args(["topic", "objects", "on", "alarm"]))]
 #[command(group = ArgGroup::new("target").required(true).args(["submit", "webhook", "command"]))]
@@ -60,10 +61,10 @@ pub struct Create {
     /// Wait for new or changed objects: a folder, or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URI", help_heading = "New objects")]
     objects: Option<String>,
-    /// Only those whose names end like this, such as .csv or _SUCCESS.
+    /// Watch only objects whose names end with this suffix, such as .csv or _SUCCESS.
     #[arg(long, value_name = "TEXT", conflicts_with = "on", help_heading = "New objects")]
     suffix: Option<String>,
-    /// The time between two looks.
+    /// How often to check for new objects.
     #[arg(
         long,
         value_name = "TIME",
@@ -72,7 +73,7 @@ pub struct Create {
         help_heading = "New objects"
     )]
     every: Span,
-    /// An object counts when it has not changed for so long.
+    /// How long an object must stay unchanged before it counts.
     #[arg(
         long,
         value_name = "TIME",
@@ -81,13 +82,13 @@ pub struct Create {
         help_heading = "New objects"
     )]
     settle: Span,
-    /// Most objects for one run [default: 1 if `uri`, `key` or `path` is passed, else 1000].
+    /// The maximum objects per run [default: 1 if `uri`, `key` or `path` is passed, else 1000].
     #[arg(long, value_name = "NUMBER", conflicts_with = "on", help_heading = "New objects")]
     batch: Option<u32>,
-    /// The objects that are there already count as new.
+    /// Treat the existing objects as new.
     #[arg(long, conflicts_with = "on", help_heading = "New objects")]
     existing: bool,
-    /// Wait for changes of records of these kinds, such as job,command or model.
+    /// Watch for changes to records of these kinds, such as job,command or model.
     #[arg(
         long,
         value_name = "KIND",
@@ -98,7 +99,7 @@ pub struct Create {
     /// Wait until this alarm is raised.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["suffix", "every", "settle", "batch", "existing", "filter", "changes"], help_heading = "Changes in the cluster")]
     alarm: Option<String>,
-    /// What a record must be like after the change, as in `cluster get --filter`.
+    /// Conditions that a record must meet after the change, as in `cluster get --filter`.
     #[arg(
         long,
         value_name = "CONDITIONS",
@@ -106,7 +107,8 @@ pub struct Create {
         help_heading = "Changes in the cluster"
     )]
     filter: Option<String>,
-    /// One of these fields must have changed [default: those of the filter that can change, else state].
+    /// One of these fields must have changed [default: the filter's fields that can change, else
+    /// state].
     #[arg(
         long,
         value_name = "FIELD",
@@ -115,35 +117,37 @@ pub struct Create {
         help_heading = "Changes in the cluster"
     )]
     changes: Vec<String>,
-    /// Send the notifications of asynchronous endpoints that have this topic to the webhook.
+    /// Forward asynchronous endpoints' notifications on this topic to the webhook.
     #[arg(long, requires = "webhook", conflicts_with_all = ["suffix", "every", "settle", "batch", "existing", "filter", "changes"], help_heading = "Webhooks")]
     topic: Option<String>,
-    /// Run a job file, a file of a pipeline, or the saved pipeline of this name.
+    /// Run a job file, a pipeline file or a saved pipeline.
     #[arg(long, value_name = "FILE", help_heading = "Runs")]
     submit: Option<PathBuf>,
-    /// Change a value of the job file. May be repeated.
+    /// Override a value in the job file. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", conflicts_with_all = ["webhook", "command"], help_heading = "Runs")]
     overrides: Vec<String>,
     /// Set a parameter of the pipeline. May be repeated.
     #[arg(long, value_name = "NAME=VALUE", conflicts_with_all = ["webhook", "command"], help_heading = "Runs")]
     param: Vec<String>,
-    /// Give a fact of the event, such as uri or id, to a parameter of a pipeline, a channel, or a variable of a command.
-    /// May be repeated.
+    /// Pass an event field, such as uri or id, to a pipeline parameter, a channel, or a command's
+    /// environment variable. May be repeated.
     #[arg(long, value_name = "NAME=FACT", conflicts_with = "webhook", help_heading = "Runs")]
     pass: Vec<String>,
     /// If the last run has not ended: drop the event, let it wait, stop the last run, or run both [default: wait].
     #[arg(long, value_parser = starter::overlap(), conflicts_with = "webhook", help_heading = "Runs")]
     overlap: Option<Overlap>,
-    /// Send each event to this address, as signed JSON.
+    /// Send each event to this URL, as signed JSON.
     #[arg(long, value_name = "URL", requires = "secret", help_heading = "Webhooks")]
     webhook: Option<String>,
-    /// The variable of this shell with the key for the signatures, or NAME=FILE. It is stored encrypted.
+    /// The signing key: NAME reads it from this shell, NAME=FILE from a file. The key is stored
+    /// encrypted.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["submit", "command"], help_heading = "Webhooks")]
     secret: Option<String>,
-    /// Replace the trigger of this name. It keeps its runs, its events, and what it knows of the same objects.
+    /// Replace the trigger of this name. Its runs, its events and its history of seen objects are
+    /// kept.
     #[arg(long)]
     update: bool,
-    /// Run this program. It finds the event in $CLUSTER_EVENT.
+    /// The program to run, which receives the event in $CLUSTER_EVENT.
     #[arg(last = true)]
     command: Vec<String>,
 }
@@ -165,28 +169,30 @@ pub async fn execute(global: &Global, command: TriggerCommand) -> Result<()> {
     }
 }
 
-/// The options in a file with the table `[trigger]`. `None` if it has none.
-pub fn of_file(args: &Submit) -> Result<Option<Create>> {
-    let Some((origin, mut table)) = table::in_file(args, "trigger")? else { return Ok(None) };
+/// The options in a file with the table `[trigger]`.
+pub fn of_file(args: &Submit, file: toml::Table) -> Result<Create> {
+    let (origin, mut table) = table::in_file(args, file, "trigger")?;
     let wrong = |problem: &str| CliError::usage(format!("{origin}: [trigger]: {problem}"));
     if args.local || args.follow || args.experiment.is_some() {
         return Err(wrong(
             "leave out --local, --follow and --experiment: a trigger runs nothing yet",
         ));
     }
+
     let name = table.remove("name").and_then(|name| name.as_str().map(str::to_owned));
     let name = name.ok_or_else(|| wrong("expected name = \"NAME\""))?;
     let command = run::command_in(&origin, &mut table)?;
-    // The file says what the trigger is to be, whether it exists or not.
+    // The file is declarative, so it replaces any existing trigger.
     table.insert("update".into(), true.into());
-    table::named(&origin, "trigger", Some(name), &table, command).map(Some)
+    table::named(&origin, "trigger", Some(name), &table, command)
 }
 
 fn source(args: &Create, pass: &Pass) -> Result<Source> {
-    // SageMaker's clients know a topic by its ARN.
+    // SageMaker clients identify a topic by its ARN.
     if let Some(topic) = args.topic.as_ref().and_then(|topic| topic.rsplit(':').next()) {
         return Ok(Source::Topic(topic.to_owned()));
     }
+
     if let Some(title) = &args.alarm {
         let filter = Some(format!("name = '{}' and alarm = ALARM", alarm::name_of(title)));
         return Ok(Source::Records(Watch {
@@ -195,10 +201,12 @@ fn source(args: &Create, pass: &Pass) -> Result<Source> {
             changes: Vec::new(),
         }));
     }
+
     let Some(uri) = &args.objects else {
         let (kinds, filter, changes) = (args.on.clone(), args.filter.clone(), args.changes.clone());
         return Ok(Source::Records(Watch { kinds, filter, changes }));
     };
+
     let uri = JobSpec::of_channel("objects", uri)?.channel_uris().into_values().collect();
     let is_single = pass.values().any(|fact| ["uri", "key", "path"].contains(&fact.as_str()));
     let batch = args.batch.unwrap_or(if is_single { 1 } else { OBJECTS_MAX });
@@ -222,6 +230,7 @@ async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> 
         let secret = access.seal(&sealed_as, &secret).await?;
         return Ok(Target::Webhook { url, secret });
     }
+
     let run = match args.submit.clone() {
         Some(path) => {
             let job = JobFile { path, overrides: args.overrides.clone() };
@@ -237,13 +246,15 @@ async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> 
     Ok(Target::Start { run, pass, overlap: args.overlap.unwrap_or(Overlap::Wait) })
 }
 
-/// `cluster trigger create`. It returns when the trigger knows which objects are old, so all later ones count.
+/// `cluster trigger create`. Waits until the trigger has listed the existing objects, so that every
+/// later object counts as new.
 pub async fn create(global: &Global, args: &Create) -> Result<()> {
     let (pass, (access, _)) = (starter::pass(&args.pass)?, Access::find(global)?);
     let (client, name, source) =
         (access.connect().await?, args.name.as_str(), source(args, &pass)?);
     let spec =
         TriggerSpec { source, target: target(global, args, pass, &access).await?, paused: false };
+
     let created =
         client.apply::<Trigger>(args.name.clone(), &spec, BTreeMap::new(), Expected::Absent);
     let mut record = match created.await {
@@ -260,6 +271,7 @@ pub async fn create(global: &Global, args: &Create) -> Result<()> {
         }
         created => created?,
     };
+
     if args.objects.is_some() {
         let has_looked = |it: &RecordOf<Trigger>| {
             let is_over = it.status.seen.is_some() || it.status.problem.is_some();
@@ -270,12 +282,14 @@ pub async fn create(global: &Global, args: &Create) -> Result<()> {
             .await?
             .unwrap_or(record);
     }
+
     if let Some(problem) = record.status.problem.as_ref().filter(|_| record.status.seen.is_none()) {
         if record.revision == 1 {
             client.delete(Trigger::NAME, name).await?;
         }
         return Err(CliError::usage(format!("trigger `{name}` {problem}")));
     }
+
     starter::tell::<Trigger>(global, &record);
     Ok(())
 }
@@ -293,6 +307,7 @@ async fn list(global: &Global) -> Result<()> {
             status.reason.clone(),
         ]
     };
+
     let empty = "no triggers yet; `cluster trigger create --help` shows how to create one";
     let header = ["name", "action", "runs", "failed", "last run", "state"];
     starter::list::<Trigger>(global, &header, row, empty).await
@@ -305,6 +320,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
         output::json(&record);
         return Ok(());
     }
+
     let (spec, status, runs) = (&record.spec, &record.status, &record.status.runs);
     say("trigger", &format!("{}: {}", record.name, status.reason));
     say("when", &spec.source.shown());
@@ -331,6 +347,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
         }
     };
     say("so far", &format!("{done} {} given up, {} lost", runs.refused, status.lost));
+
     let retries = status.retries.values().map(|retry| ("tried again", retry));
     let row = |(state, it): (&str, &Failure)| {
         vec![it.event.clone(), it.attempts.to_string(), state.to_owned(), it.reason.clone()]
@@ -341,6 +358,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
         output::line("");
         output::table(&["event", "attempts", "state", "failure"], rows, "");
     }
+
     let Target::Start { run, .. } = &spec.target else { return Ok(()) };
-    starter::show_runs(&reader, run, (TRIGGER_TAG, &record.id), ("event", EVENT_TAG)).await
+    starter::show_runs(&reader, run, TRIGGER_TAG, &record.id, "event", EVENT_TAG).await
 }

@@ -24,18 +24,20 @@ use crate::reader::Reader;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, output};
 
-/// Trials that are listed at the end of a search.
+/// The number of trials listed at the end of a search.
 const TRIALS_SHOWN: usize = 10;
-/// The same for the files that several trials have replaced.
+/// The maximum number of warnings about files that several trials have overwritten.
 const FILES_SHOWN: usize = 5;
 
-/// Checks a search and sends its folder. It creates nothing.
+/// Validates a search and uploads its code, for a schedule or trigger to start later. Creates no
+/// record.
 pub async fn child(global: &Global, args: &Tune) -> Result<Child> {
     let (search, (access, store)) = (Search::read(global, args).await?, Access::find(global)?);
     Ok(Child::Record(search.for_cluster(global, &access, &store).await?))
 }
 
-/// The same without a cluster, for a pipeline: that sends one folder for all its steps.
+/// Validates a search for a pipeline step. Uploads nothing, because a pipeline uploads one folder
+/// for all its steps.
 pub async fn unsent(global: &Global, args: &Tune) -> Result<(Apply, Vec<search::RunOptions>)> {
     Ok(Search::read(global, args).await?.into_parts())
 }
@@ -47,15 +49,18 @@ pub async fn tune(global: &Global, args: &Tune) -> Result<()> {
         let search = client.record::<Tuning>(name).await?;
         return report::print(global, &client, &search, usize::MAX).await;
     }
+
     if args.run.local {
         let global = &global.local();
         return local(global, Search::read(global, args).await?).await;
     }
+
     let (search, (access, store)) = (Search::read(global, args).await?, Access::find(global)?);
     let client = access.connect().await?;
     let created =
         client.applied::<Tuning>(search.for_cluster(global, &access, &store).await?).await?;
     let name = created.id;
+
     let continues =
         format!("`cluster follow {name}` shows its progress, `cluster stop {name}` stops it");
     if args.run.detach {
@@ -63,6 +68,7 @@ pub async fn tune(global: &Global, args: &Tune) -> Result<()> {
         output::result(global, &document, &format!("started search `{name}`; {continues}"));
         return Ok(());
     }
+
     let mut signals = Signals::new()?;
     let dir = &cluster_dir(global);
     tokio::select! {
@@ -74,23 +80,26 @@ pub async fn tune(global: &Global, args: &Tune) -> Result<()> {
     }
 }
 
-/// Runs a search on a cluster of its own. Ctrl-C stops it.
+/// Runs a search on an embedded cluster. Ctrl-C stops it.
 async fn local(global: &Global, search: Search) -> Result<()> {
     search.admit().await?;
     let (name, config) = (search.name.to_string(), load_config(global)?);
     let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(&name));
     let store = config.store.clone();
     let options = EmbeddedOptions::local(global, dir.clone(), config, search.slots());
+
     Embedded::run(options, &mut Signals::new()?, async |access, client, signals| {
         client.applied::<Tuning>(search.for_cluster(global, &access, &store).await?).await?;
         if !global.json {
             eprintln!("its files are in `{0}`; other commands need --dir {0}", dir.display());
         }
+
         let mut concluded = std::pin::pin!(conclude(global, &client, &name, &dir));
         tokio::select! {
             concluded = &mut concluded => return concluded,
             () = signals.wait() => eprintln!("stopping; press Ctrl-C again to exit without waiting"),
         }
+
         let stop = Command::Stop { kind: Tuning::NAME.into(), name: name.clone() };
         client.execute::<Recorded<RecordOf<Tuning>>>(&stop).await?;
         tokio::select! {
@@ -101,18 +110,21 @@ async fn local(global: &Global, search: Search) -> Result<()> {
     .await
 }
 
-/// Shows the progress of a search, and then its result. `dir`: the folder of the cluster, if that is on this machine.
+/// Shows a search's progress and then its result. `dir` is the cluster's folder, if the cluster is
+/// on this machine.
 async fn conclude(global: &Global, client: &ClusterClient, name: &str, dir: &Path) -> Result<()> {
     if !global.json {
         eprintln!("started search `{name}`");
     }
     let ended = follow::record(client, Tuning::NAME, name, global.json).await?;
+
     let search = client.record::<Tuning>(name).await?;
     let mut trials = client.trials(&search).await?;
     coordinator_core::kinds::tuning::rank(&search.spec, &mut trials);
     let with_value = trials.iter().filter(|trial| trial.value().is_some());
     let ranking =
         Vec::from_iter(with_value.filter_map(|trial| Some(trial.run.as_ref()?.id.clone())));
+
     // The workers have ranked the trials already, but do not see an objective that is logged with MLflow.
     let here = std::env::current_dir().unwrap_or_default();
     let contested = worker::keep_best_files(dir, &here, name, &ranking);

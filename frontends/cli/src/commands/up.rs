@@ -1,4 +1,4 @@
-//! `cluster up`: a cluster on this machine, until Ctrl-C.
+//! `cluster up`: runs a cluster on this machine until Ctrl-C.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,23 +14,25 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{http, output};
 
 const CONNECT_RETRIES: u32 = 10;
-/// How often to look whether an HTTP port is open, and the time in between.
+/// How many times to check whether an HTTP port is open.
 const HTTP_ATTEMPTS: u32 = 20;
 const HTTP_INTERVAL: Duration = Duration::from_millis(50);
-/// Without --slots, each worker has room for at least so many small replicas beside its slots.
+/// Without --slots, each worker has capacity for at least this many small replicas in addition to
+/// its slots.
 const ENDPOINT_SLOTS_MIN: u32 = 8;
-/// Longest wait for the workers before the cluster is announced.
+/// How long to wait for the workers before announcing the cluster.
 const WORKERS_WAIT: Duration = Duration::from_secs(10);
 const WORKERS_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The cluster in a folder, with its settings and their file.
+/// Returns the options for an embedded cluster whose state is in `dir`.
 pub(super) fn options(
     dir: PathBuf,
-    (config, config_file): (ClusterConfig, Option<PathBuf>),
+    config: ClusterConfig,
+    config_file: Option<PathBuf>,
     args: &Up,
 ) -> EmbeddedOptions {
     let slots = if args.slots > 0 { args.slots } else { share_of_cores(args.workers) };
-    // Otherwise two idle endpoints would keep every job from starting on a laptop with two cores.
+    // Without separate slots, two idle endpoints would block every job on a two-core laptop.
     let endpoint_slots = if args.slots > 0 { 0 } else { slots.max(ENDPOINT_SLOTS_MIN) };
     EmbeddedOptions {
         dir,
@@ -50,14 +52,16 @@ pub(super) fn options(
 pub async fn up(global: &Global, args: &Up) -> Result<()> {
     worker::keep_heap_small();
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
-    let options = options(dir.clone(), (load_config(global)?, global.config.clone()), args);
+    let options = options(dir.clone(), load_config(global)?, global.config.clone(), args);
     let (slots, mut signals) = (options.slots, Signals::new()?);
     let mut embedded = signals.or_exit(Embedded::start(options)).await?;
+
     let access = embedded.access.clone();
     let url = tokio::select! {
         url = ready(&access, args.workers) => url?,
         error = embedded.failed() => return Err(error),
     };
+
     let http = match &url {
         Some(url) => format!(
             "HTTP at {url}\nthe console is at {url}/; `cluster console` opens it, signed in"
@@ -81,6 +85,7 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         addresses.join(", ")
     );
     output::result(global, &document, &text);
+
     tokio::select! {
         () = signals.wait() => {}
         error = embedded.failed() => {
@@ -89,8 +94,10 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
             return Err(error);
         }
     }
+
     if !global.json {
-        // The reader may have ended with the terminal. The jobs must save all the same.
+        // Standard output may have closed with the terminal. The jobs must still save their
+        // checkpoints.
         let _ = output::try_line(
             "stopping, and saving a checkpoint of each job; press Ctrl-C again to stop at once",
         );
@@ -111,7 +118,8 @@ async fn wait_for_workers(client: &ClusterClient, count: u32) {
     }
 }
 
-/// Waits until a leader answers. Returns the URL of an HTTP port, unless other programs use them all.
+/// Waits until a leader responds. Returns an HTTP URL, or `None` if other programs occupy all the
+/// HTTP ports.
 async fn ready(access: &Access, workers: u32) -> Result<Option<String>> {
     // On a busy machine, coordinators that have just started may miss the first calls.
     let mut client = access.connect().await;
@@ -122,8 +130,10 @@ async fn ready(access: &Access, workers: u32) -> Result<Option<String>> {
     }
     let client = client?;
     client.workers().await?;
-    // Workers check the store before they connect. One that takes long says why in the log.
+
+    // Workers check the store before they connect. A slow worker logs the reason itself.
     let _ = tokio::time::timeout(WORKERS_WAIT, wait_for_workers(&client, workers)).await;
+
     for _ in 0..HTTP_ATTEMPTS {
         if let Some(url) = http::url(access, &client).await? {
             return Ok(Some(url));

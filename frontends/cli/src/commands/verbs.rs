@@ -1,10 +1,11 @@
-//! Gives `list`, `show` and `delete` to the nouns that lack them. Each stands for another command, which does the work.
+//! Adds `list`, `show` and `delete` subcommands (verbs) to the command groups (nouns) that lack
+//! them. Each added verb is an alias for an existing command.
 
 use clap::{Arg, Command};
 
 const VERBS: [&str; 3] = ["list", "show", "delete"];
 
-/// The commands whose subcommands manage records, with the kind of these.
+/// The command groups that manage records, each with its record kind.
 const NOUNS: &[(&str, &str)] = &[
     ("alarm", "alarm"),
     ("backup-schedule", "backup-schedule"),
@@ -21,7 +22,7 @@ const NOUNS: &[(&str, &str)] = &[
 
 /// The command that a verb stands for.
 pub struct Meaning {
-    /// Its words without `cluster`. The user's arguments follow them.
+    /// The target command without `cluster`. The user's arguments are appended.
     pub words: String,
     names: Names,
 }
@@ -33,9 +34,9 @@ enum Names {
     Many,
 }
 
-/// What `cluster NOUN VERB` stands for, if the noun does not have that verb itself.
+/// Returns the command that `cluster NOUN VERB` stands for when the noun lacks that verb.
 pub fn meaning(noun: &str, verb: &str) -> Option<Meaning> {
-    let kind = NOUNS.iter().find(|it| it.0 == noun).map(|it| it.1);
+    let kind = NOUNS.iter().find(|(name, _)| *name == noun).map(|(_, kind)| *kind);
     let (words, names) = match (noun, verb) {
         ("user" | "project" | "coordinator", "delete") => (format!("{noun} remove"), Names::One),
         ("key", "delete") => ("key revoke".to_owned(), Names::One),
@@ -55,6 +56,7 @@ pub fn add(mut noun: Command) -> Command {
     for verb in VERBS {
         let missing = meaning(&name, verb).filter(|_| noun.find_subcommand(verb).is_none());
         let Some(Meaning { words, names }) = missing else { continue };
+
         let thing = if name == "checkpoint" { "job" } else { name.as_str() };
         let argument = Arg::new("name").value_name("NAME").required(true);
         let argument = argument.help(format!("The name or id of the {thing}"));
@@ -67,6 +69,7 @@ pub fn add(mut noun: Command) -> Command {
             ("show", _) => format!("Show a {name}"),
             _ => format!("Delete a {name}"),
         };
+
         let added = Command::new(verb).about(format!("{what}, as `cluster {words}` does"));
         noun = noun.subcommand(match names {
             Names::None => added,
@@ -98,6 +101,7 @@ mod tests {
             "team",
             "token",
         ];
+
         let root = spelling::command();
         for noun in root.get_subcommands().filter(|it| it.has_subcommands()) {
             let has_all = VERBS.iter().all(|verb| noun.find_subcommand(verb).is_some());

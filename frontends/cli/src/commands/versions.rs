@@ -21,9 +21,11 @@ type Group = RecordOf<ModelGroup>;
 /// Arguments of `cluster models`.
 #[derive(Debug, Args)]
 pub struct Models {
-    /// NAME lists its versions. NAME:VERSION, NAME@ALIAS, a run or a logged model shows one, with its approvals and its endpoints.
+    /// A model NAME, to list its versions. Or NAME:VERSION, NAME@ALIAS, a run or a logged model, to
+    /// show it with its approvals and endpoints.
     pub model: Option<String>,
-    /// With --json, also list what MLflow's `log_model` has saved, with the version 0. The table always has it.
+    /// With --json, also list models saved by MLflow's `log_model`, as version 0. The table always
+    /// includes them.
     #[arg(long, conflicts_with = "model")]
     pub logged: bool,
 }
@@ -33,7 +35,8 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
     let client = Reader::find(global).await?;
     let Some(text) = &args.model else {
         let mut all = client.models(None).await?;
-        // Programs take each line for a version that they can name as NAME:VERSION.
+        // Logged models are opt-in with --json, because scripts expect every line to be usable as
+        // NAME:VERSION.
         if args.logged || !global.json {
             let logged = client.logged_besides(&all).await?;
             all.extend(logged.iter().map(Logged::listed));
@@ -41,6 +44,7 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
         print_list(global, &all, &client.groups().await?, "no models");
         return Ok(());
     };
+
     if let Ok(name) = text.parse::<Name>() {
         let (group, versions) = (client.group_of(&name).await?, client.models(Some(&name)).await?);
         if group.is_some() || !versions.is_empty() {
@@ -51,6 +55,7 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
             return Ok(());
         }
     }
+
     match named::model(&client, text).await? {
         Named::Version(it) => {
             print_one(global, &it, client.group_of(&it.name).await?.as_ref()).await;
@@ -60,7 +65,7 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
     Ok(())
 }
 
-/// A group in one line.
+/// Describes a model group in one line.
 pub(super) fn headline(group: &Group) -> String {
     let spec = &group.spec;
     let title = if spec.title == group.id { String::new() } else { format!(" ({})", spec.title) };
@@ -77,13 +82,14 @@ fn aliases<'a>(version: &Version, group: Option<&'a Group>) -> Vec<&'a str> {
     of.map(|(group, number)| group.status.aliases_of(number)).unwrap_or_default()
 }
 
-/// Empty if nobody cares about it.
+/// Formats the approval status, or returns an empty string if the version has neither an approval
+/// nor a group.
 fn approval(version: &Version, group: Option<&Group>) -> String {
     let matters = model::has_approval(version) || group.is_some();
     if matters { model::approval(version).to_string() } else { String::new() }
 }
 
-/// What `--json` prints about a version.
+/// Returns the `--json` form of a version.
 pub(super) fn document(version: &Version, group: Option<&Group>) -> Value {
     let (mut document, row) = (json!(model::flat(version)), Model::row(version));
     for (field, value) in [
@@ -108,7 +114,7 @@ pub(super) fn document(version: &Version, group: Option<&Group>) -> Value {
     document
 }
 
-/// What it is. The name of a logged model says nothing, so its run is added.
+/// Formats the model's kind. A logged model's name is uninformative, so its run is added.
 fn what(version: &Version) -> String {
     match version.spec.about.run.as_str() {
         "" => kind_of(version),
@@ -116,13 +122,14 @@ fn what(version: &Version) -> String {
     }
 }
 
-/// That of a logged model is not known.
+/// Formats the model's size, or "-" for a logged model, whose size is unknown.
 fn size(version: &Version) -> String {
     let bytes = model::id(version).version.map(|_| model::flat(version).fact.bytes);
     bytes.map_or_else(|| "-".into(), output::bytes)
 }
 
-/// A model of `cluster train` has each metric three times, which no line can hold. Its test matters most.
+/// Formats the metrics for a table cell. A `cluster train` model has each metric three times, which
+/// would not fit, so only its test metrics are shown.
 fn main_metrics(version: &Version) -> String {
     let mut metrics = model::metrics(version);
     let has = |prefix: &str| metrics.keys().any(|name| name.starts_with(prefix));
@@ -137,6 +144,7 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
     if global.json {
         return versions.iter().for_each(|one| output::json(&document(one, group(one))));
     }
+
     let cells = |version: &Version| {
         let row = Model::row(version);
         let last = match row.phase {
@@ -154,15 +162,18 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
             last,
         ]
     };
+
     let mut header =
         vec!["name", "algorithm", "size", "created", "approval", "aliases", "serving", "metrics"];
     let mut rows: Vec<Vec<String>> = versions.iter().map(cells).collect();
+    // Hide the approval, aliases and serving columns if they are empty.
     for column in (4..7).rev() {
         if rows.iter().all(|row| row[column].is_empty()) {
             header.remove(column);
             rows.iter_mut().for_each(|row| drop(row.remove(column)));
         }
     }
+
     output::table_of_projects(&header, rows, versions.iter().map(|it| it.project()), empty);
 }
 
@@ -174,6 +185,7 @@ async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
         }
         return output::json(&document);
     }
+
     let (spec, status) = (&version.spec, &version.status);
     let job = spec.job.as_ref().map_or(spec.about.run.clone(), ToString::to_string);
     let facts = [
@@ -193,6 +205,7 @@ async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
         ("tags", tag::text(&version.tags)),
     ];
     runs::print_pairs(facts.into_iter().filter(|(_, value)| !value.is_empty()));
+
     let review = |Review { approval, user, time_ms, reason }: &Review| {
         vec![approval.to_string(), user.clone(), output::ago(*time_ms), reason.clone()]
     };
@@ -203,6 +216,7 @@ async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
             until_ms.map_or("now".into(), output::ago),
         ]
     };
+
     output::line("");
     let reviews = status.reviews.iter().map(review).collect();
     output::table(
@@ -210,6 +224,7 @@ async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
         reviews,
         "nobody has approved or rejected it",
     );
+
     output::line("");
     let times = status.served.iter().map(served).collect();
     output::table(&["endpoint", "from", "until"], times, "no endpoint has served it");

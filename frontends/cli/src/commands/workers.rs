@@ -1,4 +1,4 @@
-//! Workers: `workers`, `drain`, `undrain`.
+//! `cluster workers`, `cluster drain` and `cluster undrain`.
 
 use api::protocol::command::Command;
 use api::records::{WorkerState, WorkerView};
@@ -13,10 +13,10 @@ use crate::output;
 /// Arguments of `cluster workers`.
 #[derive(Debug, Args)]
 pub struct Workers {
-    /// Also list those that were lost or have left in the last 7 days, and when each was last seen.
+    /// Also list workers that were lost or left in the last 7 days, and when each was last seen.
     #[arg(long, short)]
     all: bool,
-    /// Take such a worker off the list, which also ends its alert.
+    /// Remove a lost or departed worker from the list, which also clears its alert.
     #[arg(long, value_name = "WORKER", conflicts_with = "all")]
     forget: Option<Name>,
 }
@@ -30,11 +30,13 @@ pub async fn list(global: &Global, args: Workers) -> Result<()> {
         output::result(global, &serde_json::json!({ "name": name }), &text);
         return Ok(());
     }
+
     let workers = if args.all { client.all_workers().await? } else { client.workers().await? };
     if global.json {
         workers.iter().for_each(|one| output::json(&retired::worker(one)));
         return Ok(());
     }
+
     let has_labels = workers.iter().any(|worker| !worker.resources.labels.is_empty());
     let row = |worker: &WorkerView| {
         let labels = worker.resources.labels.iter().map(|(key, value)| format!("{key}={value}"));
@@ -50,6 +52,7 @@ pub async fn list(global: &Global, args: Workers) -> Result<()> {
         row.extend(has_labels.then(|| Vec::from_iter(labels).join(" ")));
         row
     };
+
     let mut header = vec!["name", "host", "state", "slots used", "tasks", "reason"];
     header.extend(args.all.then_some("last seen"));
     header.extend(has_labels.then_some("labels"));

@@ -8,8 +8,9 @@ use super::{Access, CLIENT_FILE, DIR_DEFAULT, LOCK_FILE, LOGIN_FILE, login_folde
 use crate::args::Global;
 use crate::output;
 
-/// The folder of the cluster to use: that of --dir, or else `.cohort`. If that has no cluster and nothing names one, it is
-/// the nearest `.cohort` above. With --config, it may be the one next to that file.
+/// Returns the cluster's folder: the --dir folder, or else `.cohort`. If `.cohort` has no cluster
+/// and nothing else selects one, the nearest `.cohort` in a parent folder is used. With --config,
+/// the one next to that file may be used.
 pub fn cluster_dir(global: &Global) -> PathBuf {
     let found = || {
         let is_settled = global.own_cluster.0
@@ -32,6 +33,7 @@ pub fn cluster_dir(global: &Global) -> PathBuf {
             }
         }
     };
+
     global
         .dir
         .clone()
@@ -40,7 +42,8 @@ pub fn cluster_dir(global: &Global) -> PathBuf {
         .unwrap_or_else(|| DIR_DEFAULT.into())
 }
 
-/// The folder next to the --config file, if `cluster up` has run there with that file, and the current folder has no cluster.
+/// Returns the `.cohort` next to the --config file, if `cluster up` ran there with that file and
+/// the current folder has no cluster.
 fn next_to_config(global: &Global) -> Option<PathBuf> {
     let config_file = global.config.as_deref()?;
     if global.own_cluster.0 || has_cluster(Path::new(DIR_DEFAULT)) {
@@ -53,21 +56,25 @@ fn next_to_config(global: &Global) -> Option<PathBuf> {
     (is_own && started_with == config_file.canonicalize().ok()?).then_some(dir)
 }
 
-/// Whether a folder has a cluster, a login or a host's settings, and not only local runs. One that cannot be read may.
+/// Returns whether `dir` holds a cluster, a login or a host's settings, rather than only local
+/// runs. An unreadable folder is assumed to.
 fn has_cluster(dir: &Path) -> bool {
     let traces = [CLIENT_FILE, LOGIN_FILE, LOCK_FILE, "raft", "cluster.toml"];
     dir.is_dir() && traces.iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
 }
 
-/// The nearest cluster above `here`. An error if it is not `user`'s: its owner would receive the user's code and secrets.
+/// Finds the nearest cluster folder in the parents of `start`. Returns it as an error if `uid` does
+/// not own it, because its owner would receive the user's code and secrets.
 fn above(here: &Path, user: u32) -> Result<Option<PathBuf>, PathBuf> {
-    // Jobs run inside the folder of their cluster. They must not get its token, or that of a cluster around it.
+    // Jobs run inside their cluster's folder, and must not pick up the token of that cluster or an
+    // enclosing one.
     let is_of_cluster =
         |folder: &Path| folder.ends_with(DIR_DEFAULT) || folder.join(LOCK_FILE).exists();
     let outside = here.ancestors().take_while(|folder| !is_of_cluster(folder));
     let nearest = outside.skip(1).map(|folder| folder.join(DIR_DEFAULT)).find(|it| has_cluster(it));
     let Some(dir) = nearest else { return Ok(None) };
-    // If it is a link, both ends count.
+
+    // For a symbolic link, check both the link and its target.
     let ends = [dir.symlink_metadata(), dir.metadata()];
     match ends.into_iter().all(|end| end.is_ok_and(|it| it.uid() == user)) {
         true => Ok(Some(dir)),
@@ -92,10 +99,12 @@ mod tests {
             fs::create_dir_all(at(path)).expect("created");
         }
         fs::write(at("other").join(LOCK_FILE), "").expect("written");
+
         let user = nix::unistd::geteuid().as_raw();
         assert_eq!(above(&at("a/deep"), user), Ok(Some(at(".cohort"))));
         assert_eq!(above(&at("b/deep"), user), Ok(Some(at("b/.cohort"))));
         assert_eq!(above(&at("b/deep"), user + 1), Err(at("b/.cohort")));
+
         for of_job in [".cohort/worker-w1", "a/.cohort/runs/x", "other/worker-w1"] {
             assert_eq!(above(&at(of_job), user), Ok(None), "{of_job}");
         }

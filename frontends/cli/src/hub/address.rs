@@ -1,4 +1,4 @@
-//! `hf://ORG/NAME[@REVISION][/FILE.gguf]`.
+//! Parses and formats Hugging Face model URIs: `hf://ORG/NAME[@REVISION][/FILE.gguf]`.
 
 use std::fmt;
 
@@ -10,10 +10,10 @@ use crate::error::{CliError, Result};
 const SCHEME: &str = "hf://";
 const MAIN: &str = "main";
 
-/// A model on the hub.
+/// A reference to a model on the hub.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// `ORG/NAME`, or the `NAME` of one of the oldest models.
+    /// `ORG/NAME`, or just `NAME` for the hub's oldest models.
     pub repository: String,
     /// A branch, a tag or a commit.
     pub revision: String,
@@ -22,7 +22,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// `None` if the text is no address of the hub.
+    /// Parses an `hf://` URI. Returns `None` if `text` does not have that scheme.
     pub fn parse(text: &str) -> Result<Option<Self>> {
         let Some(rest) = text.strip_prefix(SCHEME) else { return Ok(None) };
         Self::read(rest.trim_end_matches('/')).map(Some).ok_or_else(|| {
@@ -47,7 +47,8 @@ impl Address {
             },
         };
         let revision = percent_decode_str(revision).decode_utf8().ok()?.into_owned();
-        // In the cache, `--` stands for the slash.
+
+        // Reject `--`, because it stands for the slash in the cache's folder names.
         let is_valid = repository.split('/').count() <= 2
             && !repository.contains("--")
             && [repository, &revision].into_iter().chain(file).all(is_inside);
@@ -58,20 +59,21 @@ impl Address {
         })
     }
 
-    /// What its model is called here.
+    /// Returns the base name of the GGUF file or the repository, which the local model is named
+    /// after.
     pub fn stem(&self) -> &str {
         let path = self.file.as_ref().map_or(&*self.repository, |it| it.trim_end_matches(".gguf"));
         path.rsplit('/').next().unwrap_or(path)
     }
 }
 
-/// The first so many names of a path, and the rest.
+/// Splits `path` after its first `count` segments.
 fn split(path: &str, names: usize) -> Option<(&str, &str)> {
     let (at, _) = path.match_indices('/').nth(names - 1)?;
     Some((&path[..at], &path[at + 1..]))
 }
 
-/// Whether a path stays in the folder or the URL to which it is appended.
+/// Returns whether `path` stays inside any folder or URL that it is appended to.
 pub(super) fn is_inside(path: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.+=".contains(c);
     path.split('/').all(|name| !["", ".", ".."].contains(&name) && name.chars().all(is_plain))
@@ -117,6 +119,7 @@ mod tests {
                 Address::read(text.trim_end_matches('/')).expect(text);
             assert_eq!((&*repository, &*revision, file.as_deref()), expected);
         }
+
         for text in ["", "a/b/c", "../b", "a/b@", "a/b@%2E%2E", "a/b/../c.gguf", "a/b?x", "a--b"] {
             assert!(Address::parse(&format!("hf://{text}")).is_err(), "{text}");
         }

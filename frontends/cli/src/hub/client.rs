@@ -1,4 +1,5 @@
-//! Requests to the hub. Only its own origin gets the token, and no message contains it or a signed URL.
+//! The HTTP client for the Hugging Face hub. The token is sent only to the hub's own origin, and
+//! error messages never contain the token or a signed URL.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -14,46 +15,48 @@ use super::address::is_commit;
 use crate::error::{CliError, Context, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A mirror may fetch a large file before it answers.
+/// Generous, because a mirror may fetch a large file before it responds.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 const REDIRECTS_MAX: u32 = 10;
-/// Attempts in a row that may fail without progress.
+/// The maximum number of consecutive attempts without progress.
 const ATTEMPTS_MAX: u32 = 4;
-/// The pause after the first of them; it doubles.
+/// The delay after the first failure, which doubles with each further one.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The longest wait that is accepted, in seconds. The hub counts requests in windows of five minutes.
+/// The longest rate limit wait to accept. The hub counts requests in five-minute windows.
 const WAIT_SECONDS_MAX: u64 = 300;
-/// Such waits in a row.
+/// The maximum number of consecutive rate limit waits.
 const WAITS_MAX: u32 = 3;
-/// The hash of a file whose content is elsewhere.
+/// The header with the hash of a file whose content is stored elsewhere.
 pub(super) const LINKED_ETAG: &str = "x-linked-etag";
 
 pub(super) struct Client {
     http: reqwest::Client,
     endpoint: Url,
     token: Option<HeaderValue>,
-    /// How often the hub has asked to wait since it last had a file or a list.
+    /// The number of rate limit waits since the last successful response.
     waits: AtomicU32,
 }
 
-/// A repository at one commit.
+/// The files in a repository at one commit.
 pub(super) struct Listed {
     pub(super) commit: String,
     pub(super) files: BTreeSet<String>,
 }
 
-/// Counts failures that may pass.
+/// Counts transient failures and backs off exponentially.
 #[derive(Default)]
-pub(super) struct Attempts(u32);
+pub(super) struct Attempts {
+    failures: u32,
+}
 
 impl Attempts {
-    /// Waits for the next attempt, or returns the error.
+    /// Sleeps before the next attempt. Returns `error` if it is permanent or no attempts remain.
     pub(super) async fn failed(&mut self, error: CliError) -> Result<()> {
-        self.0 += 1;
-        if error.class() != ExitClass::Unavailable || self.0 >= ATTEMPTS_MAX {
+        self.failures += 1;
+        if error.class() != ExitClass::Unavailable || self.failures >= ATTEMPTS_MAX {
             return Err(error);
         }
-        tokio::time::sleep(PAUSE * (1 << (self.0 - 1))).await;
+        tokio::time::sleep(PAUSE * (1 << (self.failures - 1))).await;
         Ok(())
     }
 }
@@ -62,9 +65,9 @@ pub(super) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> 
     response.headers().get(name)?.to_str().ok()
 }
 
-/// The seconds after which a refused request may be sent again. `header` reads the answer.
+/// Returns how long to wait before retrying a refused request. `header` looks up a response header.
 fn seconds_to_wait<'a>(header: impl Fn(&str) -> Option<&'a str>, now_ms: u64) -> Option<u64> {
-    // `"api";r=0;t=55`: of this quota, 0 requests are left for 55 seconds.
+    // `"api";r=0;t=55` means that this quota has 0 requests left for the next 55 seconds.
     let of_quota = |quota: &str| {
         let number = |name: &str| {
             let mut parts = quota.split(';').filter_map(|part| part.split_once('='));
@@ -73,6 +76,7 @@ fn seconds_to_wait<'a>(header: impl Fn(&str) -> Option<&'a str>, now_ms: u64) ->
         number("t").filter(|_| number("r").unwrap_or(0) == 0)
     };
     let quotas = header("ratelimit").unwrap_or_default().split(',').filter_map(of_quota);
+
     let after = header("retry-after").map(str::trim).and_then(|text| {
         text.parse::<u64>().ok().or_else(|| {
             let time = jiff::fmt::rfc2822::parse(text).ok()?.timestamp().as_second();
@@ -82,7 +86,7 @@ fn seconds_to_wait<'a>(header: impl Fn(&str) -> Option<&'a str>, now_ms: u64) ->
     quotas.chain(after).max()
 }
 
-/// The same for an answer that says that the hub is too busy.
+/// Returns the wait in seconds that a 429 or 503 response requests.
 fn wait_of(response: &Response) -> Option<u64> {
     let is_busy = matches!(response.status().as_u16(), 429 | 503);
     seconds_to_wait(|name| header(response, name), api::now_ms()).filter(|_| is_busy)
@@ -94,11 +98,13 @@ impl Client {
         let endpoint = endpoint.filter(|url| !url.cannot_be_a_base()).ok_or_else(|| {
             CliError::usage("HF_ENDPOINT is no URL, expected one such as https://huggingface.co")
         })?;
+
         let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
         let token = token.map(|token| token.trim_matches(is_noise)).filter(|it| !it.is_empty());
         let token = token.map(|token| HeaderValue::from_str(&format!("Bearer {token}")));
         let mut token = token.transpose().or_usage("HF_TOKEN is no token")?;
         token.iter_mut().for_each(|token| token.set_sensitive(true));
+
         let http =
             reqwest::Client::builder().user_agent("cohort").redirect(redirect::Policy::none());
         let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(SILENCE_MAX).build();
@@ -110,7 +116,8 @@ impl Client {
         })
     }
 
-    /// The commit that a revision means, and its files. `is_cached`: as for [`ask`](Self::ask).
+    /// Resolves a revision to a commit and lists its files. See [`Self::send_with_retries`] for
+    /// `is_cached`.
     pub(super) async fn list(
         &self,
         repository: &str,
@@ -121,6 +128,7 @@ impl Client {
         let url = self.url(path.chain(["revision", revision]));
         let response = self.ask(Method::GET, url, repository, is_cached).await?;
         let body = response.bytes().await.map_err(|error| self.unreachable(error))?;
+
         let about: Value = serde_json::from_slice(&body).unwrap_or_default();
         let commit = about["sha"].as_str().filter(|commit| is_commit(commit));
         let Some((commit, files)) = commit.zip(about["siblings"].as_array()) else {
@@ -137,7 +145,8 @@ impl Client {
         url
     }
 
-    /// Sends a request until it is answered. If the cache can do without the answer, it does not wait for the hub's limits.
+    /// Sends a request, retrying transient failures. With `is_cached`, the caller can fall back to
+    /// the cache, so rate limits are not waited out.
     pub(super) async fn ask(
         &self,
         method: Method,
@@ -156,7 +165,7 @@ impl Client {
         }
     }
 
-    /// One request for the bytes from `start` on, through its redirects.
+    /// Requests the bytes from `start` onwards, following redirects.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -176,6 +185,7 @@ impl Client {
                 self.waits.store(0, Ordering::Relaxed);
                 return Ok(response);
             }
+
             match header(&response, LOCATION.as_str()).and_then(|to| url.join(to).ok()) {
                 Some(next) if status.is_redirection() => url = next,
                 _ => return Err(self.refusal(&response, repository)),
@@ -184,7 +194,8 @@ impl Client {
         Err(CliError::usage(format!("{} redirects more than {REDIRECTS_MAX} times", self.origin())))
     }
 
-    /// One request without its redirects. It is sent again after as long as the hub says.
+    /// Sends one request without following redirects. Waits and resends it if the hub asks for
+    /// that.
     async fn send_patiently(&self, method: &Method, url: &Url, start: u64) -> Result<Response> {
         loop {
             let mut request = self.http.request(method.clone(), url.clone());
@@ -197,16 +208,17 @@ impl Client {
                 request = request.header(RANGE, format!("bytes={start}-"));
             }
             let response = request.send().await.map_err(|error| self.unreachable(error))?;
+
             let wait = wait_of(&response).filter(|seconds| *seconds <= WAIT_SECONDS_MAX);
             let has_patience = |_: &u64| self.waits.fetch_add(1, Ordering::Relaxed) < WAITS_MAX;
             let Some(seconds) = wait.filter(has_patience) else { return Ok(response) };
             eprintln!("{} {}; waiting", self.origin(), self.limit(&response));
-            // The hub rounds down.
+            // Add a second, because the hub rounds down.
             tokio::time::sleep(Duration::from_secs(seconds + 1)).await;
         }
     }
 
-    /// What an answer says about the hub's limits.
+    /// Describes a response's status and any rate limit that it reports.
     fn limit(&self, response: &Response) -> String {
         let status = response.status();
         let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
@@ -225,7 +237,8 @@ impl Client {
         format!("answers {status}{wait}{advice}")
     }
 
-    /// Offline, the user has named only the mirror.
+    /// In offline mode, rejects redirects to outside hosts, because the user has allowed only the
+    /// mirror.
     fn check_host(&self, url: &Url) -> Result<()> {
         let host = url.host_str().unwrap_or_default();
         if url.host_str() == self.endpoint.host_str() || outside::is_loopback(host) {
@@ -256,6 +269,7 @@ impl Client {
             Some(_) => "check that HF_TOKEN is valid and may read it",
             None => "set HF_TOKEN to a token that may read it",
         };
+
         let (class, text) = match (header(response, "x-error-code"), status.as_u16()) {
             (Some("GatedRepo"), _) => (
                 ExitClass::Denied,
@@ -266,7 +280,7 @@ impl Client {
                 let file = response.url().path().rsplit('/').next().unwrap_or_default();
                 (ExitClass::NotFound, format!("lacks the file `{file}`"))
             }
-            // The hub does not tell whether a private model exists.
+            // The hub does not reveal whether a private model exists.
             (_, 401 | 404) => (
                 ExitClass::NotFound,
                 format!(
@@ -279,6 +293,7 @@ impl Client {
             }
             _ => (ExitClass::Denied, format!("is refused by {origin} with {status}: {token}")),
         };
+
         let error = CliError::new(class, format!("model `{repository}` {text}"));
         match repository.contains('/') || class == ExitClass::Unavailable {
             true => error,

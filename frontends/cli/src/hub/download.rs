@@ -1,4 +1,5 @@
-//! Brings one file of the hub into the cache: `blobs/HASH`, and a link to it in `snapshots/COMMIT`.
+//! Downloads one file from the Hugging Face hub into the cache, as `blobs/HASH` with a link to it
+//! in `snapshots/COMMIT`.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufRead, BufReader, Write};
@@ -16,13 +17,13 @@ use super::client::{Attempts, Client, LINKED_ETAG, header};
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// Hexadecimal digits of the hash of a file in git. Large files have a SHA-256.
+/// The length in hex digits of a git blob hash. Large files have a SHA-256 instead.
 const GIT_DIGITS: usize = 40;
-/// Without a terminal, a line tells of a download from this size on.
+/// Without a terminal, a download of at least this size is announced with one line.
 const TOLD_BYTES: u64 = 16 << 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// `place`: the folder of the repository in the cache.
+/// Downloads and verifies the file `name`, unless the cache folder `repository_dir` already has it.
 pub(super) async fn file(
     client: &Client,
     source: &Source,
@@ -33,6 +34,7 @@ pub(super) async fn file(
     let path = repository.split('/').chain(["resolve", commit]).chain(name.split('/'));
     let url = client.url(path);
     let link = place.join("snapshots").join(commit).join(&name);
+
     // A blob is named after its hash.
     let known =
         fs::read_link(&link).ok().and_then(|blob| Some(blob.file_name()?.to_str()?.to_owned()));
@@ -45,22 +47,27 @@ pub(super) async fn file(
         }
         head => head?,
     };
+
     let hash = header(&head, LINKED_ETAG).or(header(&head, "etag")).unwrap_or_default();
     let hash = hash.trim_start_matches("W/").trim_matches('"').to_lowercase();
     if ![GIT_DIGITS, 64].contains(&hash.len()) || !hash.bytes().all(|it| it.is_ascii_hexdigit()) {
         let text = format!("the hub tells no hash of `{name}`, so a download cannot be checked");
         return Err(CliError::usage(text).with_hint("check HF_ENDPOINT and HTTPS_PROXY"));
     }
+
     let unwritable = format!("cannot write to `{}` (HF_HOME chooses the folder)", place.display());
     let blob = place.join("blobs").join(&hash);
-    // Without links, `huggingface_hub` has the file itself there.
+    // Where symbolic links are unavailable, `huggingface_hub` stores the file itself in the
+    // snapshot.
     if has_hash(&link, &hash) {
         return Ok(());
     }
+
     let _lock = lock(place, &hash).await.or_usage(&unwritable)?;
     if !has_hash(&blob, &hash) {
         let partial = blob.with_extension("incomplete");
-        // What an earlier download has left may be damaged, so that gets a second attempt.
+        // A partial file from an earlier download may be damaged, so allow a second attempt from
+        // scratch.
         for is_last in [!partial.exists(), true] {
             let mut file = append(&partial).or_usage(&unwritable)?;
             let download = Download { client, url: &url, repository, name: &name };
@@ -77,6 +84,7 @@ pub(super) async fn file(
             }
         }
     }
+
     let target = format!("{}blobs/{hash}", "../".repeat(name.split('/').count() + 1));
     point(&link, Path::new(&target)).or_usage(&unwritable)
 }
@@ -95,7 +103,7 @@ fn point(link: &Path, target: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(target, link)
 }
 
-/// Writes a note in the cache, such as the commit that a revision means.
+/// Writes a small metadata file in the cache, such as the commit that a revision resolves to.
 pub(super) fn remember(path: &Path, note: &str) -> Result<()> {
     if fs::read(path).is_ok_and(|known| known == note.as_bytes()) {
         return Ok(());
@@ -104,7 +112,7 @@ pub(super) fn remember(path: &Path, note: &str) -> Result<()> {
     written.or_usage(format!("cannot write `{}`", path.display()))
 }
 
-/// The lock that `huggingface_hub` takes, too.
+/// Takes the same per-blob lock as `huggingface_hub`.
 async fn lock(place: &Path, hash: &str) -> io::Result<File> {
     let locks = place.with_file_name(".locks").join(place.file_name().unwrap_or_default());
     let (file, mut is_told) = (append(&locks.join(format!("{hash}.lock")))?, false);
@@ -129,6 +137,7 @@ fn has_hash(path: &Path, expected: &str) -> bool {
             hasher = Hasher::new(&SHA1_FOR_LEGACY_USE_ONLY);
             hasher.update(format!("blob {}\0", file.metadata()?.len()).as_bytes());
         }
+
         let mut file = BufReader::with_capacity(1 << 20, file);
         while let piece @ [_, ..] = file.fill_buf()? {
             hasher.update(piece);
@@ -148,7 +157,7 @@ struct Download<'a> {
 }
 
 impl Download<'_> {
-    /// Appends what `file` lacks, also if the connection breaks.
+    /// Appends the missing bytes to `file`, resuming if the connection breaks.
     async fn all(&self, file: &mut File, unwritable: &str) -> Result<()> {
         let bar = output::progress_bar(&format!("downloading {}", self.name));
         let (mut attempts, mut furthest) = (Attempts::default(), 0);
@@ -161,6 +170,7 @@ impl Download<'_> {
                 break Err(error);
             }
         };
+
         bar.finish_and_clear();
         ended
     }
@@ -170,7 +180,7 @@ impl Download<'_> {
         let mut start = file.metadata().or_usage(unwritable)?.len();
         let mut response = client.send(Method::GET, url.clone(), start, repository).await?;
         match response.status() {
-            // The hash tells whether the file is whole.
+            // The caller's hash check decides whether the file is complete.
             StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
             StatusCode::PARTIAL_CONTENT => {}
             _ => {
@@ -179,7 +189,8 @@ impl Download<'_> {
             }
         }
         let bytes = start.saturating_add(response.content_length().unwrap_or(0));
-        // A coordinator keeps its records on the same disk.
+
+        // Never fill the disk, because a coordinator keeps its records on it.
         let disk = fstatvfs(&*file).or_usage(unwritable)?;
         let free = disk.blocks_available().saturating_mul(disk.fragment_size());
         if bytes - start > free {
@@ -187,11 +198,13 @@ impl Download<'_> {
             let text = format!("{unwritable}: `{name}` needs {needed}, and {free} are free");
             return Err(CliError::usage(text));
         }
+
         if bar.is_hidden() && bar.length() == Some(0) && bytes >= TOLD_BYTES {
             eprintln!("downloading `{name}` of `{repository}` ({})", output::bytes(bytes));
         }
         bar.set_length(bytes);
         bar.set_position(start);
+
         while let Some(piece) = response.chunk().await.map_err(|it| client.unreachable(it))? {
             file.write_all(&piece).or_usage(unwritable)?;
             bar.inc(piece.len() as u64);

@@ -1,4 +1,5 @@
-//! Models as `save_pretrained` writes them, which the built-in engine lacks and Python serves.
+//! Recognises `save_pretrained` models that the built-in engine does not support, and selects the
+//! files that Python needs to serve them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,10 +11,11 @@ use store::Tree;
 use super::{DOCUMENTS, INDEX, WEIGHTS, is_inside};
 use crate::error::{Context, Result};
 
-/// How the files end that describe a model and its tokenizer.
+/// The extensions of the files that describe a model and its tokenizer.
 const DESCRIBING: [&str; 8] =
     [".json", ".txt", ".model", ".jinja", ".py", ".spm", ".tiktoken", ".codes"];
-/// How the copies for other libraries begin, and the file that Cohort would take for its own.
+/// Path prefixes to skip, such as copies for other libraries, and `model.json`, which Cohort would
+/// mistake for its own file.
 const OTHERS: [&str; 8] = [
     ".",
     "onnx/",
@@ -25,7 +27,8 @@ const OTHERS: [&str; 8] = [
     "model.json",
 ];
 
-/// Whether a model with these files is such a one. The folder has at least its `config.json`.
+/// Returns whether a model with these files must be served by Python. Only `config.json` need be in
+/// `folder`.
 pub(super) fn needs_python(folder: &Path, files: &BTreeSet<String>) -> bool {
     let config = python::hub::document(folder, "config.json");
     let is_model = config["model_type"].is_string() || config["pretrained_cfg"].is_object();
@@ -37,7 +40,7 @@ pub(super) fn needs_python(folder: &Path, files: &BTreeSet<String>) -> bool {
     is_model && !is_built_in && needed(files).any(|name| is_weights(name) && !name.contains('/'))
 }
 
-/// The same for a folder of this machine.
+/// Returns whether the model in a local folder must be served by Python.
 pub fn is_for_python(folder: &Path) -> bool {
     let all = fs::read_dir(folder).into_iter().flatten().flatten();
     needs_python(folder, &all.filter_map(|it| it.file_name().into_string().ok()).collect())
@@ -47,7 +50,8 @@ fn is_weights(name: &str) -> bool {
     name.ends_with(".safetensors") || (name.contains("pytorch_model") && name.ends_with(".bin"))
 }
 
-/// The files that `transformers` and `sentence-transformers` read. Pickles only count in a folder without safetensors.
+/// Returns the files that `transformers` and `sentence-transformers` read. Pickles are included
+/// only from folders without safetensors.
 pub(super) fn needed(files: &BTreeSet<String>) -> impl Iterator<Item = &str> {
     let usable = || {
         let all = files.iter().map(String::as_str);
@@ -55,13 +59,14 @@ pub(super) fn needed(files: &BTreeSet<String>) -> impl Iterator<Item = &str> {
     };
     let safe = usable().filter(|name| name.ends_with(".safetensors"));
     let safe = BTreeSet::from_iter(safe.map(|name| Path::new(name).parent()));
+
     usable().filter(move |name| match name.contains("pytorch_model") {
         true => !safe.contains(&Path::new(name).parent()),
         false => is_weights(name) || DESCRIBING.iter().any(|it| name.ends_with(it)),
     })
 }
 
-/// Puts those files into another folder. The hub's cache has only links to them.
+/// Hard-links or copies the required files into `to`, resolving the hub cache's symbolic links.
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
     let files = Tree::of_folder(from)?.entries.into_keys().collect();
     for name in needed(&files).filter(|name| from.join(name).is_file()) {

@@ -13,11 +13,11 @@ use super::{Chart, Trace, shorten};
 use crate::error::{CliError, Context, Result};
 
 const FONT: &[u8] = include_bytes!("font.ttf");
-/// The viewer of an SVG file takes a font of its own.
+/// A generic family, because an SVG viewer supplies its own font.
 const FAMILY: &str = "sans-serif";
 const TEXT_SIZE: i32 = 16;
 const TITLE_SIZE: i32 = 20;
-/// A line with at most so many points has a dot for each.
+/// A line with at most this many points gets a dot on each.
 const DOTS_MAX: usize = 30;
 /// Height of a line of text.
 const LINE: i32 = 20;
@@ -30,12 +30,12 @@ const COLOURS: [u32; 10] = [
 const INK: RGBColor = RGBColor(40, 40, 40);
 const FRAME: RGBColor = RGBColor(150, 150, 150);
 const GRID: RGBColor = RGBColor(230, 230, 230);
-/// Room in the legend for the sample of a line.
+/// The width reserved for a line's colour swatch in the legend.
 const SAMPLE: i32 = 26;
 
 type Drawn<B> = Result<(), DrawingAreaErrorKind<<B as DrawingBackend>::ErrorType>>;
 
-/// The text of an SVG file.
+/// Renders the charts as an SVG document.
 pub fn svg(charts: &[Chart]) -> Result<String> {
     let (layout, mut text) = (Layout::of(charts)?, String::new());
     let drawn = layout.draw(SVGBackend::with_string(&mut text, layout.size()));
@@ -43,15 +43,18 @@ pub fn svg(charts: &[Chart]) -> Result<String> {
     Ok(text)
 }
 
-/// The bytes of a PNG file.
+/// Renders the charts as a PNG file.
 pub fn png(charts: &[Chart]) -> Result<Vec<u8>> {
-    // Small letters are uneven. Many charts would need too much memory.
+    // Double the size, because small letters render unevenly. With many charts, that would need too
+    // much memory.
     let zoom = if charts.len() <= 6 { 2 } else { 1 };
     let layout = Layout { is_bitmap: true, zoom, ..Layout::of(charts)? };
     let (width, height) = layout.size();
+
     let (mut pixels, mut file) = (vec![0; width as usize * height as usize * 3], Vec::new());
     let drawn = layout.draw(BitMapBackend::with_buffer(&mut pixels, (width, height)));
     drawn.or_internal("cannot draw the chart")?;
+
     let encoder = PngEncoder::new(&mut file);
     let encoded = encoder.write_image(&pixels, width, height, ExtendedColorType::Rgb8);
     encoded.or_internal("cannot encode the chart")?;
@@ -63,7 +66,7 @@ struct Layout<'a> {
     charts: &'a [Chart],
     columns: usize,
     width: i32,
-    /// Of a panel without its legend.
+    /// The height of a panel without its legend.
     height: i32,
     zoom: i32,
     is_bitmap: bool,
@@ -81,7 +84,7 @@ impl<'a> Layout<'a> {
         Ok(Self { charts, columns, width, height, zoom: 1, is_bitmap: false })
     }
 
-    /// The number of columns of a legend, and their width.
+    /// Returns the number of columns in a chart's legend, and their width.
     fn legend_columns(&self, chart: &Chart) -> (usize, i32) {
         let room = self.width - 2 * PADDING;
         let longest = chart.traces.iter().map(|trace| text_width(&trace.label, TEXT_SIZE)).max();
@@ -109,18 +112,18 @@ impl<'a> Layout<'a> {
         let areas = page.split_evenly((self.charts.len().div_ceil(self.columns), self.columns));
         for (chart, area) in self.charts.iter().zip(areas) {
             let panel = Panel { area, zoom: self.zoom, is_bitmap: self.is_bitmap };
-            self.chart(chart, &panel)?;
+            self.draw_chart(chart, &panel)?;
             self.legend(chart, &panel)?;
         }
         page.present()
     }
 
-    fn chart<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> Drawn<B> {
+    fn draw_chart<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> Drawn<B> {
         let y_ticks = chart.y.ticks(self.height as usize / 65);
         let labels = y_ticks.iter().map(|(_, label)| text_width(label, TEXT_SIZE)).max();
         let (left, right) = (PADDING + labels.unwrap_or(0).max(30) + 8, self.width - 2 * PADDING);
         let (top, bottom) = (PADDING + 2 * LINE, self.height - 2 * LINE - PADDING);
-        // Lines keep a distance from the frame.
+        // Inset the lines from the frame.
         let x_at = |x: f64| f64::from(left + 8) + f64::from(right - left - 16) * x;
         let y_at = |y: f64| f64::from(bottom - 4) - f64::from(bottom - top - 8) * y;
 
@@ -130,6 +133,7 @@ impl<'a> Layout<'a> {
             panel.rule([(left.into(), y_at(*y)), (right.into(), y_at(*y))], GRID)?;
             panel.text(label, (left - 8, y_at(*y) as i32), (TEXT_SIZE, HPos::Right, INK))?;
         }
+
         let centred = (TEXT_SIZE, HPos::Center, INK);
         for (x, label) in chart.x.ticks(self.width as usize / 120) {
             panel.rule([(x_at(x), top.into()), (x_at(x), bottom.into())], GRID)?;
@@ -147,14 +151,15 @@ impl<'a> Layout<'a> {
                     colour(trace),
                 )?;
             }
-            // Marks of the same kind would cover each other.
+
+            // Drop nearby markers of the same kind, which would overlap.
             let mut marks = trace.marks.clone();
-            marks.dedup_by(|next, last| {
-                next.1 == last.1 && (x_at(next.0) - x_at(last.0)).abs() < 9.0
+            marks.dedup_by(|(next_x, next_marker), (last_x, last_marker)| {
+                *next_marker == *last_marker && (x_at(*next_x) - x_at(*last_x)).abs() < 9.0
             });
             for (x, mark) in marks {
                 let style = (TITLE_SIZE, HPos::Center, colour(trace));
-                panel.text(&mark.text().0.to_string(), (x_at(x) as i32, top - 9), style)?;
+                panel.text(&mark.symbol().to_string(), (x_at(x) as i32, top - 9), style)?;
             }
         }
         Ok(())
@@ -179,7 +184,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The place of one chart. It enlarges everything by `zoom`.
+/// The drawing area for one chart, which scales everything by `zoom`.
 struct Panel<B: DrawingBackend> {
     area: DrawingArea<B, Shift>,
     zoom: i32,
@@ -198,7 +203,7 @@ impl<B: DrawingBackend> Panel<B> {
         at: (i32, i32),
         (size, anchor, ink): (i32, HPos, RGBColor),
     ) -> Drawn<B> {
-        // The bitmap puts letters a little too high.
+        // The bitmap backend places letters slightly too high.
         let at = (at.0, at.1 + if self.is_bitmap { size / 5 } else { 0 });
         let font = (FAMILY, size * self.zoom).into_font().color(&ink);
         self.area.draw_text(text, &font.pos(Pos::new(anchor, VPos::Center)), self.pixel(at))
@@ -223,10 +228,11 @@ impl<B: DrawingBackend> Panel<B> {
         for at in pixels.iter().filter(|_| has_dots || pixels.len() == 1) {
             self.area.draw(&Circle::new(*at, 3 * self.zoom, colour.filled()))?;
         }
+
         if !self.is_bitmap {
             return self.area.draw(&PathElement::new(pixels, colour.stroke_width(2)));
         }
-        // In a bitmap, only thin lines are smooth.
+        // Only thin lines are smooth in a bitmap, so build a thick line from shifted copies.
         let shifts = [(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1)];
         shifts.iter().take(1 + 2 * self.zoom as usize).try_for_each(|(right, down)| {
             let shifted: Vec<_> = pixels.iter().map(|(x, y)| (x + right, y + down)).collect();
@@ -235,7 +241,7 @@ impl<B: DrawingBackend> Panel<B> {
     }
 }
 
-/// After ten lines the colours return, first lighter and then darker.
+/// Returns a line's colour. After ten lines the palette repeats, first lighter and then darker.
 fn colour(trace: &Trace) -> RGBColor {
     let [_, red, green, blue] = COLOURS[trace.colour % COLOURS.len()].to_be_bytes();
     let shade = |part: u8| [part, part / 2 + 128, part / 2][trace.colour / COLOURS.len() % 3];
@@ -246,7 +252,7 @@ fn text_width(text: &str, size: i32) -> i32 {
     (FAMILY, size).into_font().box_size(text).map_or(0, |(width, _)| width as i32)
 }
 
-/// Shortens a text until it is at most `width` pixels wide.
+/// Shortens `text` until it is at most `width` pixels wide.
 fn fit(text: &str, size: i32, width: i32) -> String {
     let shorter = (1..=text.chars().count().min(width as usize / 3)).rev();
     shorter

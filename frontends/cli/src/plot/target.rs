@@ -7,22 +7,22 @@ use super::Chart;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// Columns if the output is no terminal, and the most that are used.
+/// The width in columns when the output is not a terminal.
 const WIDTH_DEFAULT: usize = 80;
 const WIDTH_MAX: usize = 160;
 
 /// Where charts are drawn.
 pub enum Target<'a> {
-    /// With so many columns.
+    /// The terminal, with its width in columns.
     Terminal { width: usize },
-    /// A file.
+    /// An SVG file.
     Svg(&'a Path),
-    /// A file.
+    /// A PNG file.
     Png(&'a Path),
 }
 
 impl<'a> Target<'a> {
-    /// Without a file: the terminal.
+    /// Chooses the format from the file's extension, or the terminal if there is no file.
     pub fn of(file: Option<&'a Path>) -> Result<Self> {
         let Some(file) = file else {
             let width = terminal::Term::stdout().size_checked().map(|(_, columns)| columns.into());
@@ -31,6 +31,7 @@ impl<'a> Target<'a> {
                 width: width.unwrap_or(WIDTH_DEFAULT).clamp(40, WIDTH_MAX),
             });
         };
+
         match file.extension().map(|it| it.to_ascii_lowercase()).as_ref().and_then(|it| it.to_str())
         {
             Some("svg") => Ok(Self::Svg(file)),
@@ -46,7 +47,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// The file, unless it is the terminal.
+    /// Returns the output file, or `None` for the terminal.
     pub fn file(&self) -> Option<&'a Path> {
         match self {
             Self::Terminal { .. } => None,
@@ -54,7 +55,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Draws them.
+    /// Draws the charts to this target.
     pub fn show(&self, charts: &[Chart]) -> Result<()> {
         let (file, bytes) = match self {
             Self::Svg(file) => (file, super::image::svg(charts)?.into_bytes()),

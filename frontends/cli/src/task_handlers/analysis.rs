@@ -1,4 +1,5 @@
-//! What an analysis needs before its command starts, and what it has found afterwards.
+//! Leader tasks for an analysis, such as a monitor's drift check: gathers the inputs before its
+//! command starts, and reads the findings afterwards.
 
 use std::collections::BTreeMap;
 
@@ -18,20 +19,20 @@ use store::{Buckets, EXIT_MESSAGE, Outputs, SAVED_OUTPUT, Store, Tree, seal_secr
 
 use crate::http;
 
-/// Of the files with the findings.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// So many numbers are in a record, and so many go to CloudWatch.
+/// The most metrics kept in the analysis record.
 const METRICS_KEPT: usize = 200;
 const METRICS_MAX: usize = 5_000;
 const NOTES_MAX: usize = 10;
 const TEXT_CHARS_MAX: usize = 400;
-/// Where a processing job leaves numbers for CloudWatch, among what it saves.
+/// The folder among a processing job's saved files that holds its CloudWatch metrics.
 const OWN_METRICS: &str = "output/metrics/";
 
 fn of_client(error: ClientError) -> TaskError {
     TaskError {
         message: error.to_string(),
         is_temporary: !matches!(error, ClientError::Invalid(_)),
+        code: None,
     }
 }
 
@@ -48,14 +49,16 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
     for uri in input.output.iter().chain(of_window) {
         Outputs::open(uri, section).map_err(of_store)?;
     }
+
     let mut gathered = match &input.window {
         Some(window) => {
             window::cut(section, window, input.mark.as_deref()).await.map_err(of_store)?
         }
         None => Gathered::default(),
     };
+
     if let Buckets::Folder(all) = &options.buckets {
-        // Before a model is started for nothing.
+        // Check for missing inputs now, rather than after a model has been started.
         let own = default_uri("", "");
         let is_missing =
             |uri: &&String| path_of(all, uri).map_or(uri.starts_with(&own), |path| !path.exists());
@@ -63,6 +66,7 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
             return Err(TaskError::lasting(format!("there is no `{uri}`")));
         }
     }
+
     if let Some(user) = input.user.filter(|_| gathered.lacks.is_none()) {
         let status = client(&options)?.status().await.map_err(of_client)?;
         let url = http::url_among(&options.coordinators, &status.coordinators);
@@ -70,8 +74,9 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
             let text = format!("{}, so it cannot ask the model", http::NO_HTTP);
             return input.are_keys_optional.then_some(gathered).ok_or(TaskError::lasting(text));
         };
+
         let user = if user.is_empty() { "user" } else { &user };
-        // With roles, the worker adds the keys of the job.
+        // When roles are on, the worker supplies the job's own keys.
         let has_own = client(&options)?.whoami().await.map_err(of_client)?.are_roles_on;
         let variables =
             sagemaker::variables(section, &options.keys.token(), user, &url).into_iter();
@@ -83,10 +88,12 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
             ))
         }));
     }
+
     Ok(gathered)
 }
 
-/// `summary.json` of our programs. `constraint_violations.json` of any program is a part of it.
+/// The `summary.json` that Cohort's analysis programs write. Any program's
+/// `constraint_violations.json` parses as a subset of it.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Summary {
@@ -110,6 +117,7 @@ pub async fn read(
     let store = Store::open(&options.store, &options.store.uri).map_err(TaskError::lasting)?;
     let saved = Tree::of_saved(&store, &command).await.map_err(of_store)?;
     let files: BTreeMap<&str, &str> = saved.files().map(|(path, it)| (&**path, &*it.key)).collect();
+
     // The first output of a processing job is the folder `0`.
     let find = |name: &str| {
         let places = ["", "0/"].map(|folder| format!("{SAVED_OUTPUT}/{folder}{name}"));
@@ -121,15 +129,17 @@ pub async fn read(
         serde_json::from_slice::<Summary>(&get(path).await?)
             .map_err(|e| TaskError::lasting(format!("`{path}`: {e}")))
     };
+
     let violations = find("constraint_violations.json");
     let mut summary = Summary::default();
-    // Another program can have a file of this name, too.
+    // Ignore parse errors, because a user's program may write an unrelated file with this name.
     if let Some(path) = find("summary.json") {
         summary = match parse(&path).await {
             Err(TaskError { is_temporary: false, .. }) => summary,
             parsed => parsed?,
         };
     }
+
     let is_ours = ["Completed", "CompletedWithViolations", "NoData"].contains(&&*summary.status);
     if !is_ours {
         summary = match &violations {
@@ -141,6 +151,7 @@ pub async fn read(
         }
         summary.status = summary.message.split(':').next().unwrap_or_default().to_owned();
     }
+
     for path in files.keys().filter(|path| path.starts_with(OWN_METRICS)) {
         let content = get(path).await?;
         let lines = serde_json::Deserializer::from_slice(&content).into_iter::<Value>();
@@ -148,6 +159,7 @@ pub async fn read(
             Some((line["MetricName"].as_str()?.to_owned(), line["Value"].as_f64()))
         }));
     }
+
     let is_checked = violations.is_some() || (metric.is_some() && !is_ours);
     let mut findings = Findings { report: find("report.html"), ..findings(summary, is_checked) };
     if let Some((metric, time_ms)) = metric.filter(|_| findings.outcome.is_verdict()) {
@@ -160,6 +172,7 @@ pub async fn read(
         let all = Vec::from_iter(all.map(|(metric, value)| (metric, time_ms, value, 1.0)));
         client(&options)?.in_project(&project).put_metrics(&all).await.map_err(of_client)?;
     }
+
     findings.metrics = kept(&findings);
     Ok(findings)
 }
@@ -173,6 +186,7 @@ fn findings(summary: Summary, is_checked: bool) -> Findings {
         _ if is_checked => Outcome::Passed,
         _ => Outcome::Described,
     };
+
     let first = |all: &[Violation]| {
         Vec::from_iter(all.iter().take(VIOLATIONS_MAX).map(|it| Violation {
             name: short(&it.name),
@@ -183,6 +197,7 @@ fn findings(summary: Summary, is_checked: bool) -> Findings {
     let untested = summary.untested.iter().take(VIOLATIONS_MAX);
     let untested = untested.map(|it| Untested { name: short(&it.name), reason: short(&it.reason) });
     let metrics = summary.metrics.iter().filter(|(name, _)| name.len() <= TEXT_CHARS_MAX);
+
     Findings {
         outcome,
         message: short(&summary.message),
@@ -200,7 +215,7 @@ fn findings(summary: Summary, is_checked: bool) -> Findings {
     }
 }
 
-/// The numbers for the record: those of violations first, then distances from the baseline.
+/// Selects the metrics to keep in the record: violated ones first, then drift from the baseline.
 fn kept(findings: &Findings) -> BTreeMap<String, f64> {
     let mut all = Vec::from_iter(findings.metrics.clone());
     all.sort_by_cached_key(|(name, _)| {

@@ -1,4 +1,5 @@
-//! Copies the files of models into one that combines them, for a pipeline's step and for `cluster combine`.
+//! Copies several models' files into one combined model, for `cluster combine` and the matching
+//! pipeline step.
 
 use std::path::Path;
 
@@ -7,7 +8,7 @@ use api::spec::model::Chain;
 use coordinator_core::kinds::model;
 use store::{Store, StoreError, Tree, keys};
 
-/// Copies the containers below the folder of the new model. `staging`: an empty folder of this host.
+/// Copies each container's model into the new model's folder. `staging` is an empty local folder.
 pub async fn join(
     store: &Store,
     staging: &Path,
@@ -23,10 +24,11 @@ pub async fn join(
         member.fact = copy(store, member.fact.clone(), Chain::key(&key, index), &folder).await?;
         std::fs::remove_dir_all(&folder).map_err(failed)?;
     }
+
     Ok(store::join_models(&name, key, chain))
 }
 
-/// Copies the files of a model to the folder `key` of the store. `staging`: an empty folder of this host.
+/// Copies a model's files to the store folder `key`. `staging` is an empty local folder.
 async fn copy(
     store: &Store,
     fact: ModelFact,
@@ -44,5 +46,6 @@ async fn copy(
                 .await?;
         }
     }
+
     Ok(ModelFact { key, ..fact })
 }

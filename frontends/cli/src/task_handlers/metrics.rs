@@ -8,7 +8,8 @@ use gateway::Report;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Whoever asks shows an error, and asks again soon.
+/// Reads an alarm's datapoints. Errors are reported as permanent, because the caller shows them and
+/// asks again soon.
 pub async fn read(
     client: ClusterClient,
     ProjectReading { reading, project }: ProjectReading,
@@ -17,17 +18,19 @@ pub async fn read(
     client.datapoints(&reading).await.map_err(TaskError::lasting)
 }
 
-/// Adds the reports that are sent here to the curves of their workloads.
+/// Spawns a task that adds the gateway's reports to their workloads' metric curves. Returns the
+/// channel to send reports to.
 pub fn store_reports(client: ClusterClient) -> mpsc::Sender<Report> {
     let (sender, mut reports) = mpsc::channel::<Report>(1);
     tokio::spawn(async move {
         while let Some(report) = reports.recv().await {
-            // At the same time, so that they share a request.
+            // Send the values concurrently, so that the client batches them into one request.
             let each = report.into_iter().map(|(id, values)| {
                 let client = client.clone();
                 async move { client.report(&id, values).await }
             });
             let results = JoinSet::from_iter(each).join_all().await;
+
             let mut errors = results.into_iter().filter_map(Result::err);
             // A workload may have been deleted meanwhile.
             if let Some(error) = errors.find(|error| !matches!(error, ClientError::NotFound(_))) {

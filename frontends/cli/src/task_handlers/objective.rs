@@ -1,4 +1,4 @@
-//! Reads the objective of a trial.
+//! Reads the final objective value of a hyperparameter search trial.
 
 use api::protocol::offload::TaskError;
 use api::tracking::Number;
@@ -6,7 +6,7 @@ use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::tuning::{FinalValue, Reading};
 use history::curves::{Run, Selection, prominence};
 
-/// Reads the last point of a metric from the curves of a run. They have all points that were acknowledged.
+/// Reads a metric's last point from a run's curves, which hold every acknowledged point.
 pub async fn read(
     client: ClusterClient,
     Reading { run, metric }: Reading,
@@ -19,7 +19,7 @@ pub async fn read(
     };
     let runs = client.metrics(&selection).await.map_err(|error| {
         let is_lasting = matches!(error, ClientError::NotFound(_) | ClientError::Invalid(_));
-        TaskError { message: error.to_string(), is_temporary: !is_lasting }
+        TaskError { message: error.to_string(), is_temporary: !is_lasting, code: None }
     })?;
     final_value(runs.into_iter().next().unwrap_or_default(), &metric)
 }
@@ -32,8 +32,9 @@ fn final_value(run: Run, metric: &str) -> Result<FinalValue, TaskError> {
         let names = run.names.into_iter().filter(|name| !is_of_machine(name)).collect();
         return Ok(FinalValue { value: None, names });
     };
+
     match run.gaps.iter().find(|gap| gap.follows(curve, &last, None)) {
-        // An earlier value would pass for the result.
+        // Later points may be missing, so an earlier value would be mistaken for the result.
         Some(gap) => Err(TaskError::lasting(gap)),
         None => Ok(FinalValue { value: Some(Number(last.value)), names: Vec::new() }),
     }

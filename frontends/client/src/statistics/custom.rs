@@ -76,7 +76,7 @@ impl ClusterClient {
         let (mut runs, project) = (BTreeMap::<_, Vec<LoggedPoint>>::new(), self.project().await?);
         let mut run_ids = BTreeMap::new();
         for (metric, time_ms, value, count) in values {
-            metric.check().map_err(ClientError::Invalid)?;
+            metric.check().map_err(|error| ClientError::Invalid(error.to_string()))?;
             if metric.owner() != Owner::User {
                 return Err(ClientError::Invalid(format!(
                     "the cluster measures the metrics in `{}`: choose another namespace",

@@ -209,7 +209,8 @@ impl Draft {
             ));
         };
         let capture = requests::monitor::capture(percent, files);
-        let edit = crate::actions::deployment(first.spec.model.to_string(), None, Some(capture));
+        let edit =
+            requests::endpoint::deployment(first.spec.model.to_string(), None, Some(capture));
         self.visit
             .once(form, "capture")
             .applied::<Endpoint>(edit.of(self.endpoint.name.clone()))

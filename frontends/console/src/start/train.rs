@@ -1,7 +1,5 @@
 //! The form that trains a model on a table of the page Data, and deploys it.
 
-mod definition;
-
 use api::Name;
 use api::caller::Role;
 use api::protocol::command::Expected;
@@ -17,6 +15,7 @@ use coordinator_core::kinds::pipeline::{KIND_PIPELINE_RUN, Pipeline, PipelineRun
 use coordinator_core::rights::{Action, project_of};
 use maud::{Markup, html};
 use python::automl::{METRICS, PROBLEMS, SECONDS_DEFAULT, Training};
+use requests::training::TrainingPipeline;
 
 use super::inputs::Input;
 use crate::data::address::{Address, PATH};
@@ -238,8 +237,9 @@ impl Draft {
         let files = place(&visit.client.caller().project, "");
         let files = store::buckets::default_uri(&visit.options.section.uri, &files);
         let workers = visit.client.workers().await?;
-        let mut spec =
-            definition::of(&name, &training, &files, &workers, form.get("deploy").is_some())?;
+        let deploys = form.get("deploy").is_some();
+        let pipeline = TrainingPipeline { name: &name, training: &training, deploys };
+        let mut spec = pipeline.to_spec(&files, &workers)?;
         coordinator_core::kinds::pipeline::check(&mut spec).map_err(Problem::invalid)?;
         // A second click finds the pipeline of the first.
         let mark = form.get(crate::visit::ONCE).map(|it| (FORM_TAG.to_owned(), it.to_owned()));

@@ -54,7 +54,11 @@ pub fn logged_program(name: Name) -> CommandSpec {
 }
 
 fn of_task(error: Error) -> TaskError {
-    TaskError { is_temporary: error.code == Code::TemporarilyUnavailable, message: error.message }
+    TaskError {
+        is_temporary: error.code == Code::TemporarilyUnavailable,
+        message: error.message,
+        code: None,
+    }
 }
 
 async fn import(

@@ -142,7 +142,7 @@ async fn check_others(
     git: &mut Option<Box<Git>>,
 ) -> Option<String> {
     let git = git.as_mut()?;
-    let Some(mut names) = worker::git_changes(folder, git.commit.as_ref()?).await else {
+    let Some(mut names) = store::git_changes(folder, git.commit.as_ref()?).await else {
         git.has_changes = git.has_changes.filter(|has_changes| *has_changes);
         return None;
     };

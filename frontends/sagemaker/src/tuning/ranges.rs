@@ -1,6 +1,6 @@
 //! The member `ParameterRanges`, and the ranges that Autotune guesses.
 
-use api::space::{Range, Scale, Space};
+use api::space::{Range, Scale, Space, SpaceError};
 use serde_json::{Value, json};
 
 use crate::values::text;
@@ -24,7 +24,7 @@ pub(super) fn read(ranges: &Value, is_autotune: bool) -> Result<Space, String> {
             let range = match list {
                 CATEGORICAL => one["Values"].clone().try_into(),
                 AUTO if is_autotune => guess(text(one, "ValueHint")),
-                AUTO => Err("AutoParameters need Autotune".to_owned()),
+                AUTO => Err(SpaceError::AutotuneRequired),
                 _ => Range::numbers(
                     text(one, "MinValue"),
                     text(one, "MaxValue"),
@@ -67,7 +67,7 @@ pub(super) fn described(given: &Value, space: &Space) -> Value {
 }
 
 /// A range around an example. A share stays below 1, and a value that is no number stays as it is.
-fn guess(hint: &str) -> Result<Range, String> {
+fn guess(hint: &str) -> Result<Range, SpaceError> {
     let values = |values: &[&str]| json!(values).try_into();
     let Some(number) = hint.parse::<f64>().ok().filter(|it| (1e-100..1e12).contains(it)) else {
         return match hint {

@@ -108,7 +108,7 @@ async fn a_large_log_becomes_files_of_limited_size() {
     assert_eq!(stored(&store).await, (Vec::from_iter(0..640), 3));
     let full = Listing::read(&store, FOLDER).await.expect("listed").files[0];
     let bytes = store.get(&full.key(FOLDER)).await.expect("read");
-    assert_eq!(Frame::split(full, bytes.clone()).map(|frames| frames.len()), Ok(16));
+    assert_eq!(Frame::split(full, bytes.clone()).map(|frames| frames.len()).ok(), Some(16));
     assert!(Frame::split(full, bytes.slice(..bytes.len() - 1)).is_err());
 }
 

@@ -48,7 +48,7 @@ impl ImagePredictor {
             Request::Image(ImageInput::Encoded(bytes)) => self.geometry.input_of_picture(bytes),
             Request::Generate(_) | Request::Body { .. } => return Err(wrong_kind()),
         }
-        .map_err(RequestError)
+        .map_err(|error| RequestError::Invalid(error.to_string()))
     }
 
     /// Whether nested lists have the model's order of values. Lists of one element do not matter,
@@ -83,7 +83,7 @@ impl ImagePredictor {
         if !probabilities.iter().all(|probability| probability.is_finite()) {
             let text = "the pixel values are so large that the model's arithmetic overflows: give \
                         them in the scale of the training data";
-            return Err(RequestError(text.into()));
+            return Err(RequestError::Invalid(text.into()));
         }
         let likelier = |best: usize, i: usize| {
             if probabilities[i] > probabilities[best] { i } else { best }
@@ -126,17 +126,18 @@ impl Predictor for ImagePredictor {
         match request {
             Request::Image(ImageInput::Pixels { shape, .. }) if !self.fits(shape) => {
                 let found: Vec<String> = shape.iter().map(usize::to_string).collect();
-                Err(RequestError(format!(
+                Err(RequestError::Invalid(format!(
                     "found rows of {} values, expected {} (height x width x channels) or one list",
                     found.join("x"),
                     self.geometry
                 )))
             }
-            Request::Image(ImageInput::Pixels { values, .. }) => {
-                self.geometry.check_pixels(values).map_err(RequestError)
-            }
+            Request::Image(ImageInput::Pixels { values, .. }) => self
+                .geometry
+                .check_pixels(values)
+                .map_err(|error| RequestError::Invalid(error.to_string())),
             Request::Image(ImageInput::Encoded(bytes)) if bytes.len() > ENCODED_BYTES_MAX => {
-                Err(RequestError(format!(
+                Err(RequestError::Invalid(format!(
                     "the image file has {} bytes, expected at most {ENCODED_BYTES_MAX}",
                     bytes.len()
                 )))
@@ -148,5 +149,7 @@ impl Predictor for ImagePredictor {
 }
 
 fn wrong_kind() -> RequestError {
-    RequestError("this model classifies images, found a prompt: send pixels or an image".into())
+    RequestError::Invalid(
+        "this model classifies images, found a prompt: send pixels or an image".into(),
+    )
 }

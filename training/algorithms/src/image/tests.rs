@@ -159,8 +159,8 @@ fn a_served_model_answers_in_order_and_refuses_alone() {
     requests.insert(9, Request::Image(ImageInput::Encoded(b"no image".to_vec())));
     let mut answers = model.predict(requests.clone());
     assert_eq!(answers.len(), 34);
-    assert!(answers.remove(9).expect_err("refused").0.contains("is not a picture"));
-    let error = answers.remove(5).expect_err("refused").0;
+    assert!(answers.remove(9).expect_err("refused").to_string().contains("is not a picture"));
+    let error = answers.remove(5).expect_err("refused").to_string();
     assert_eq!(error, "found 63 pixel values, expected 64 (8x8x1)");
     for (i, answer) in answers.iter().enumerate() {
         let Ok(Response::Class { label, probability, probabilities }) = answer else {
@@ -193,7 +193,7 @@ fn an_encoded_image_is_brought_to_the_trained_geometry() {
     assert_eq!(answers[0], answers[1]);
     let prompt = crate::GenerateInput { prompt: "x".into(), max_tokens: 1, ..Default::default() };
     let error = model.check(&Request::Generate(prompt)).expect_err("refused");
-    assert!(error.0.contains("send pixels or an image"), "{error}");
+    assert!(error.to_string().contains("send pixels or an image"), "{error}");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn nested_rows_must_have_the_order_of_the_model() {
     let model = predictor(&descriptor(NETWORK, geometry), &weights);
     let check = |shape: &[usize]| {
         let image = ImageInput::Pixels { values: vec![0.0; 60], shape: shape.to_vec() };
-        model.check(&Request::Image(image)).map_err(|error| error.0)
+        model.check(&Request::Image(image)).map_err(|error| error.to_string())
     };
     for shape in [&[4, 5, 3][..], &[1, 4, 5, 3], &[1, 60]] {
         assert_eq!(check(shape), Ok(()), "{shape:?}");

@@ -104,7 +104,8 @@ fn different_documents(
             && spelling.iter().zip(&own_spelling).all(|(one, own)| one.0 == own.0)
             && other.added().is_subset(&own.added())
             && other.added_start() == model.start()
-            && other.encode(SAMPLE) == own.encode(SAMPLE);
+            && other.encode(SAMPLE).map_err(String::from)
+                == own.encode(SAMPLE).map_err(String::from);
         found.extend((!is_same).then(|| "its tokenizer.json".to_owned()));
     }
     let (config, names) = (documents.tokenizer_config()?, model.names(&own));

@@ -59,7 +59,7 @@ use lora::Lora;
 use parameters::NAME;
 pub use peft::is_peft_folder;
 use settings::Setup;
-pub use writer::{Draft, Event, Reader, Writer};
+pub use writer::{Draft, Event, GenerateInputError, Reader, Writer};
 
 /// The algorithm `transformer`.
 pub(crate) struct Transformer;
@@ -93,7 +93,9 @@ impl Algorithm for Transformer {
         }
         let ranks = spec.parallel.tensor.get() as usize;
         let sizes = TransformerSizes::from(architecture);
-        sizes.check_division(ranks).map_err(AlgorithmError::Hyperparameters)?;
+        sizes
+            .check_division(ranks)
+            .map_err(|error| AlgorithmError::Hyperparameters(error.to_string()))?;
         // Jobs of releases without this hyperparameter must find the tokens of their checkpoints.
         let is_joined = setting::<Option<String>>(spec, "text_layout")?.as_deref() != Some("model");
         // A model without special tokens has learnt from joined texts.

@@ -281,7 +281,7 @@ fn write(model: &mut dyn Predictor, input: GenerateInput) -> Result<(Written, Ve
     let (writer, mut parts) = (model.writer().expect("it writes"), Vec::new());
     let answer =
         writer.write(vec![Request::Generate(input)], &mut |part| parts.push(part)).remove(0);
-    let Response::Text(written) = answer.map_err(|error| error.0)? else { panic!("text") };
+    let Response::Text(written) = answer.map_err(|error| error.to_string())? else { panic!("text") };
     assert_eq!(String::from_iter(parts.iter().map(|part| &*part.text)), written.text);
     Ok((written, parts))
 }
@@ -401,10 +401,10 @@ fn bad_requests_say_what_is_wrong() {
         let request = Request::Generate(input);
         let error = model.check(&request).expect_err("refused").to_string();
         assert!(error.contains(expected), "{error}");
-        assert_eq!(model.predict(vec![request])[0].clone().expect_err("refused").0, error);
+        assert_eq!(model.predict(vec![request])[0].clone().expect_err("refused").to_string(), error);
     }
     let image = Request::Image(ImageInput::Encoded(vec![]));
-    assert!(model.check(&image).expect_err("refused").0.contains("send a `prompt`"));
+    assert!(model.check(&image).expect_err("refused").to_string().contains("send a `prompt`"));
 }
 
 #[test]

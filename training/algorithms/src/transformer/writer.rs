@@ -25,7 +25,7 @@ use crate::transformer::settings;
 use crate::weights::WeightFile;
 pub use draft::Draft;
 use draft::Next;
-pub use reader::Reader;
+pub use reader::{GenerateInputError, Reader};
 
 /// The cache unless `serve.cache_size` says otherwise, or a GPU has more to spare.
 const CACHE_BYTES: usize = 1 << 30;
@@ -153,7 +153,7 @@ impl Writer {
                  holds {room}: shorten {them}, or raise serve.cache_size to {}",
                 ByteSize(bytes.next_multiple_of(1 << 20) as u64)
             );
-            return Err((at, RequestError(message)));
+            return Err((at, RequestError::Invalid(message)));
         }
         if let Some(scheduler) = &mut self.scheduler {
             scheduler.add(job, drafts.iter().map(Draft::start).collect(), now);
@@ -206,7 +206,7 @@ impl Writer {
                 Ok(Next::End) => emit(id, Event::End(Box::new(self.drafts.remove(&id)?.written))),
                 Err(message) => {
                     failed.push(id.job);
-                    emit(id, Event::Failed(RequestError(message)));
+                    emit(id, Event::Failed(RequestError::Invalid(message)));
                 }
             }
             None
@@ -257,6 +257,6 @@ impl Predictor for Writer {
     }
 
     fn check(&self, request: &Request) -> Result<(), RequestError> {
-        self.reader.check(&request.clone().into_text()?).map_err(RequestError)
+        self.reader.check(&request.clone().into_text()?).map_err(RequestError::Invalid)
     }
 }

@@ -1,6 +1,6 @@
 //! A matrix that is stored in its own type: a tensor of bytes with the panels of its parts.
 
-use inference::{Bytes, Format, Matrix, Pool, multiply};
+use inference::{Bytes, Format, Matrix, MatrixError, Pool, multiply};
 use serde::{Deserialize, Serialize};
 
 /// Each part starts at a line of the processor's cache.
@@ -96,7 +96,7 @@ impl Packing {
     }
 }
 
-fn damaged(problem: String) -> String {
+fn damaged(problem: MatrixError) -> String {
     format!("is damaged: {problem}")
 }
 

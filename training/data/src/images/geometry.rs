@@ -124,15 +124,13 @@ impl ImageGeometry {
     ///
     /// # Errors
     /// Says what was found and expected when their number is wrong or one is not finite.
-    pub fn check_pixels(&self, pixels: &[f32]) -> Result<(), String> {
+    pub fn check_pixels(&self, pixels: &[f32]) -> Result<(), ImageInputError> {
         let (found, expected) = (pixels.len(), self.features());
         if found != expected {
-            return Err(format!("found {found} pixel values, expected {expected} ({self})"));
+            return Err(ImageInputError::PixelCount { found, expected, shape: self.to_string() });
         }
         match pixels.iter().position(|value| !value.is_finite()) {
-            Some(at) => {
-                Err(format!("pixel value {at} is `{}`, expected a finite number", pixels[at]))
-            }
+            Some(at) => Err(ImageInputError::NonFinitePixel { index: at, value: pixels[at] }),
             None => Ok(()),
         }
     }
@@ -143,7 +141,7 @@ impl ImageGeometry {
     ///
     /// # Errors
     /// See [`ImageGeometry::check_pixels`].
-    pub fn input_of_pixels(&self, pixels: &[f32]) -> Result<Vec<f32>, String> {
+    pub fn input_of_pixels(&self, pixels: &[f32]) -> Result<Vec<f32>, ImageInputError> {
         self.check_pixels(pixels)?;
         let normalised = |value| (value - self.mean) / self.std;
         Ok(planar(pixels, self.channels).into_iter().map(normalised).collect())
@@ -154,9 +152,10 @@ impl ImageGeometry {
     ///
     /// # Errors
     /// Says what is wrong when the bytes are not a picture, or when it is too large.
-    pub fn input_of_picture(&self, bytes: &[u8]) -> Result<Vec<f32>, String> {
+    pub fn input_of_picture(&self, bytes: &[u8]) -> Result<Vec<f32>, ImageInputError> {
         let form = Form { shape: self.into(), ground: self.ground };
-        let pixels = picture::values(picture::decode(bytes)?, form)?;
+        let image = picture::decode(bytes).map_err(ImageInputError::Decode)?;
+        let pixels = picture::values(image, form).map_err(ImageInputError::Convert)?;
         self.input_of_pixels(&pixels.scaled(self.maximum / 255.0))
     }
 }
@@ -172,6 +171,35 @@ pub(crate) fn planar<T: Copy>(interleaved: &[T], channels: usize) -> Vec<T> {
     (0..channels)
         .flat_map(|channel| interleaved.iter().skip(channel).step_by(channels).copied())
         .collect()
+}
+
+/// An image cannot be turned into a model's input.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum ImageInputError {
+    /// The number of pixel values does not match the geometry.
+    #[error("found {found} pixel values, expected {expected} ({shape})")]
+    PixelCount {
+        /// The given number of values.
+        found: usize,
+        /// The required number of values.
+        expected: usize,
+        /// The formatted shape of the model's input.
+        shape: String,
+    },
+    /// A pixel value is infinite or NaN.
+    #[error("pixel value {index} is `{value}`, expected a finite number")]
+    NonFinitePixel {
+        /// The value's position.
+        index: usize,
+        /// The rejected value.
+        value: f32,
+    },
+    /// The image file cannot be decoded.
+    #[error("{0}")]
+    Decode(String),
+    /// The decoded image cannot be converted to the model's shape.
+    #[error("{0}")]
+    Convert(String),
 }
 
 #[cfg(test)]
@@ -194,7 +222,7 @@ mod tests {
         };
         let features = geometry.input_of_pixels(&[1.0, 3.0, 5.0, 7.0, 9.0, 11.0]).expect("fits");
         assert_eq!(features, [0.0, 3.0, 1.0, 4.0, 2.0, 5.0]);
-        let text = geometry.input_of_pixels(&[1.0]).expect_err("too few");
+        let text = geometry.input_of_pixels(&[1.0]).expect_err("too few").to_string();
         assert_eq!(text, "found 1 pixel values, expected 6 (1x2x3)");
         assert!(geometry.input_of_pixels(&[f32::NAN; 6]).is_err());
     }

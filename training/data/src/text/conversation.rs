@@ -101,12 +101,16 @@ pub fn is_blank(value: &Value) -> bool {
 ///
 /// # Errors
 /// Names the message and what is wrong with it.
-pub fn read_messages(key: &str, json: &str) -> Result<Vec<Message>, String> {
+pub fn read_messages(key: &str, json: &str) -> Result<Vec<Message>, MessagesError> {
     let Ok(list) = serde_json::from_str::<Vec<&RawValue>>(json) else {
-        return Err(format!("`{key}` must be a list of objects with `role` and `content`"));
+        return Err(MessagesError::NotAList { key: key.to_owned() });
     };
     let read = |(at, element): (usize, &RawValue)| {
-        message(element.get()).map_err(|error| format!("`{key}[{at}]` {error}"))
+        message(element.get()).map_err(|error| MessagesError::InvalidMessage {
+            key: key.to_owned(),
+            index: at,
+            problem: error,
+        })
     };
     list.into_iter().enumerate().map(read).collect()
 }
@@ -200,12 +204,35 @@ fn refuse_rest(keys: &Map<String, Value>) -> Result<(), String> {
     }
 }
 
+/// A list of chat messages cannot be read.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum MessagesError {
+    /// The value is not a JSON list.
+    #[error("`{key}` must be a list of objects with `role` and `content`")]
+    NotAList {
+        /// The JSON key of the list.
+        key: String,
+    },
+    /// An element is not a valid message.
+    #[error("`{key}[{index}]` {problem}")]
+    InvalidMessage {
+        /// The JSON key of the list.
+        key: String,
+        /// The element's position.
+        index: usize,
+        /// A description of the mistake.
+        problem: String,
+    },
+}
+
+api_job::error_into_message!(MessagesError);
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn read(message: &Value) -> Result<Vec<Message>, String> {
-        read_messages("messages", &format!("[{message}]"))
+        read_messages("messages", &format!("[{message}]")).map_err(String::from)
     }
 
     #[test]

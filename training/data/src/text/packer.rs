@@ -125,7 +125,7 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
 pub fn open_tokenizer(path: &Path) -> Result<TextTokenizer, DataError> {
     let source = Source::plain(path);
     let tokenizer = TextTokenizer::from_json(&source.text(TOKENIZER_BYTES_MAX)?);
-    let tokenizer = tokenizer.map_err(|m| source.malformed(m))?;
+    let tokenizer = tokenizer.map_err(|m| source.malformed(m.to_string()))?;
     if tokenizer.vocabulary() > VOCABULARY_MAX as usize {
         return Err(source.malformed(format!("has more than {VOCABULARY_MAX} tokens")));
     }

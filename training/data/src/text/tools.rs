@@ -1,10 +1,13 @@
 //! The functions that a language model may call, and its calls of them, in OpenAI's form. Schemas
 //! and arguments stay text, because the order of their keys matters to the model.
 
+mod error;
+
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+pub use self::error::ToolsError;
 use crate::text::conversation::is_blank;
 
 /// Most tools of one conversation, as at OpenAI.
@@ -105,17 +108,25 @@ fn elements(json: &str) -> Option<Vec<&RawValue>> {
 ///
 /// # Errors
 /// Names the tool and what is wrong with it.
-pub fn read_tools(key: &str, json: &str) -> Result<Vec<Tool>, String> {
+pub fn read_tools(key: &str, json: &str) -> Result<Vec<Tool>, ToolsError> {
     let json = unquoted(json);
-    let list = elements(&json).ok_or_else(|| format!("`{key}` must be a list of functions"))?;
+    let list = elements(&json).ok_or_else(|| ToolsError::NotAList { key: key.to_owned() })?;
     if list.len() > TOOLS_MAX {
-        return Err(format!("`{key}` has {} tools, expected at most {TOOLS_MAX}", list.len()));
+        return Err(ToolsError::TooMany { key: key.to_owned(), count: list.len() });
     }
     let mut tools: Vec<Tool> = Vec::new();
     for (at, element) in list.into_iter().enumerate() {
-        let tool = tool(element.get()).map_err(|error| format!("`{key}[{at}]` {error}"))?;
+        let tool = tool(element.get()).map_err(|error| ToolsError::InvalidTool {
+            key: key.to_owned(),
+            index: at,
+            problem: error,
+        })?;
         if tools.iter().any(|other| other.name == tool.name) {
-            return Err(format!("`{key}[{at}]` has the name of an earlier tool, `{}`", tool.name));
+            return Err(ToolsError::DuplicateName {
+                key: key.to_owned(),
+                index: at,
+                name: tool.name,
+            });
         }
         tools.push(tool);
     }
@@ -206,7 +217,7 @@ mod tests {
             (r#"[{"name": "f"}, {"name": "f"}]"#, "`tools[1]` has the name of an earlier tool"),
             (r#"[{"name": "f", "parameters": {"type": "string"}}]"#, "expected \"object\""),
         ] {
-            let error = read_tools("tools", json).expect_err(json);
+            let error = read_tools("tools", json).expect_err(json).to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -48,11 +48,10 @@ impl TextTokenizer {
     ///
     /// # Errors
     /// Says what is wrong with it.
-    pub fn from_json(text: &str) -> Result<Self, String> {
-        let mut tokenizer = Tokenizer::from_bytes(text)
-            .map_err(|error| format!("is not a tokenizer.json: {error}"))?;
+    pub fn from_json(text: &str) -> Result<Self, TokenizerError> {
+        let mut tokenizer = Tokenizer::from_bytes(text).map_err(TokenizerError::Parse)?;
         // Both are for batches of short texts: a corpus must be neither cut nor filled up.
-        tokenizer.with_truncation(None).map_err(|error| error.to_string())?;
+        tokenizer.with_truncation(None).map_err(TokenizerError::Truncation)?;
         tokenizer.with_padding(None);
         let start = added_start(&tokenizer);
         let around = tokenizer.get_post_processor().map_or(0, |step| step.added_tokens(false));
@@ -62,7 +61,7 @@ impl TextTokenizer {
         tokenizer.with_post_processor(None::<PostProcessorWrapper>);
         // Ids may have gaps, so the table must reach the largest id, not only hold their number.
         let largest = tokenizer.get_vocab(true).into_values().max();
-        let largest = largest.ok_or_else(|| "has an empty vocabulary".to_owned())?;
+        let largest = largest.ok_or(TokenizerError::EmptyVocabulary)?;
         let vocabulary = largest as usize + 1;
         let tokenizer = Box::new(tokenizer);
         Ok(Self {
@@ -194,11 +193,12 @@ impl TextTokenizer {
     ///
     /// # Errors
     /// Says why when the tokenizer cannot express it.
-    pub fn encode(&self, text: &str) -> Result<Vec<u32>, String> {
+    pub fn encode(&self, text: &str) -> Result<Vec<u32>, TokenizerError> {
         match &self.kind {
             Kind::Bytes => Ok(text.bytes().map(u32::from).collect()),
-            Kind::Json { tokenizer, .. } => pieces::encode(tokenizer, text, Cut::DEFAULT)
-                .map_err(|error| format!("the tokenizer refuses the text: {error}")),
+            Kind::Json { tokenizer, .. } => {
+                pieces::encode(tokenizer, text, Cut::DEFAULT).map_err(TokenizerError::Encode)
+            }
         }
     }
 
@@ -295,6 +295,25 @@ pub fn json_with_start() -> String {
     document.to_string()
 }
 
+/// A tokenizer cannot be loaded, or cannot encode a text.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenizerError {
+    /// The file is not a valid `tokenizer.json`.
+    #[error("is not a tokenizer.json: {0}")]
+    Parse(tokenizers::Error),
+    /// The tokenizer rejects the text.
+    #[error("the tokenizer refuses the text: {0}")]
+    Encode(tokenizers::Error),
+    /// Truncation cannot be disabled.
+    #[error(transparent)]
+    Truncation(tokenizers::Error),
+    /// The vocabulary has no tokens.
+    #[error("has an empty vocabulary")]
+    EmptyVocabulary,
+}
+
+api_job::error_into_message!(TokenizerError);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -387,7 +406,7 @@ mod tests {
 
     #[test]
     fn a_file_that_is_no_tokenizer_is_named() {
-        let error = TextTokenizer::from_json("{}").expect_err("refused");
+        let error = TextTokenizer::from_json("{}").expect_err("refused").to_string();
         assert!(error.contains("not a tokenizer.json"), "{error}");
     }
 
@@ -397,7 +416,7 @@ mod tests {
         let bytes = TextTokenizer::bytes();
         let portable = TextTokenizer::from_json(&bytes.portable_json(false)).expect("valid");
         assert_eq!(portable.vocabulary(), 256);
-        assert_eq!(portable.encode(&text), bytes.encode(&text));
+        assert_eq!(portable.encode(&text).expect("tokens"), bytes.encode(&text).expect("tokens"));
         assert_eq!(pieces(&portable, &portable.encode(&text).expect("encodes")).concat(), text);
         let mut cutting: Value = serde_json::from_str(&byte_level_json()).expect("JSON");
         cutting["truncation"] = json!({
@@ -406,6 +425,6 @@ mod tests {
         let own = TextTokenizer::from_json(&cutting.to_string()).expect("valid");
         let portable = Tokenizer::from_bytes(own.portable_json(false)).expect("valid");
         let tokens = portable.encode("he says he", true).expect("encodes").get_ids().to_vec();
-        assert_eq!(own.encode("he says he"), Ok(tokens));
+        assert_eq!(own.encode("he says he").ok(), Some(tokens));
     }
 }

@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use algorithms::Table;
 use collective::{CollectiveError, LaneFold};
+use planner::BUCKET_BYTES;
 
 use super::data::{Lanes, OwnLane};
 use super::gradients::Gradients;
 use super::peers::{Begun, Exchange, Peers};
 use super::pieces::Pieces;
 
-/// Smallest bucket in bytes: large enough to use the bandwidth, small enough to begin early.
-pub const BUCKET_BYTES: usize = 4 << 20;
 /// A gradient of at least this many elements is reduced by itself. Joining it to others would copy it.
 const LARGE: usize = 1 << 18;
 

@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use algorithms::Table;
 use api::job::Parallel;
+use planner::Pipeline;
 
 use super::layout::Layout;
-use super::schedule::Pipeline;
 use crate::error::TrainError;
 use crate::train::norm::NORM_BLOCK;
 

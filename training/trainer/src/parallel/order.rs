@@ -9,9 +9,8 @@
 //! whose order is that of the blocks in every schedule.
 
 use super::mesh::Loan;
-use super::schedule::{Action, Pass, Pipeline};
-use super::simulation::{Times, simulate};
 use super::stages::{Cargo, Label};
+use planner::{Action, Pass, Pipeline, Times, simulate};
 
 /// Any times give a safe order. With these, neighbours mostly exchange when both have just ended a pass.
 const TIMES: Times =

@@ -305,11 +305,10 @@ fn unreadable(error: serde_json::Error) -> TrainError {
 mod tests {
     use super::*;
     use crate::testing::run_ranks;
-    use crate::train::optimizer::Rule;
     use crate::train::schedule::{Schedule, Shape};
 
     const OPTIMIZER: Optimizer = Optimizer {
-        rule: Rule::AdamW { beta1: 0.9, beta2: 0.99, epsilon: 1e-8 },
+        rule: planner::Rule::AdamW { beta1: 0.9, beta2: 0.99, epsilon: 1e-8 },
         weight_decay: 0.0,
         clip_norm: 0.0,
         schedule: Schedule {

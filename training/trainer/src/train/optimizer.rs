@@ -6,29 +6,11 @@ use algorithms::Table;
 use api::Step;
 use api::schema::Value;
 use ops::{Flat, Formula};
+use planner::Rule;
 
 use crate::parallel::Part;
 use crate::state::TrainState;
 use crate::train::schedule::{Schedule, Shape};
-
-/// Which rule.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Rule {
-    /// Adam with decoupled weight decay (Loshchilov and Hutter, 2019).
-    AdamW {
-        /// Decay of the first moment.
-        beta1: f32,
-        /// Decay of the second moment.
-        beta2: f32,
-        /// Added to the root of the second moment.
-        epsilon: f32,
-    },
-    /// Stochastic gradient descent with heavy-ball momentum (0: none).
-    Sgd {
-        /// Share of the last update that is kept.
-        momentum: f32,
-    },
-}
 
 /// An optimiser with its settings; [`OptimizerState`] holds its state.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -65,15 +47,7 @@ impl Optimizer {
             Some(Value::Text(v)) => v.as_str(),
             _ => "",
         };
-        let rule = if text("optimizer") == "sgd" {
-            Rule::Sgd { momentum: float("momentum") as f32 }
-        } else {
-            Rule::AdamW {
-                beta1: float("beta1") as f32,
-                beta2: float("beta2") as f32,
-                epsilon: float("epsilon") as f32,
-            }
-        };
+        let rule = Rule::from_hyperparameters(values);
         let shape = match text("schedule") {
             "linear" => Shape::Linear,
             "cosine" => Shape::Cosine,
@@ -105,12 +79,10 @@ impl Optimizer {
     /// Moments for `len` parameters, all 0.
     pub fn initial_state(&self, len: usize) -> OptimizerState {
         let zeros = || Flat::from(vec![0.0; len]);
-        match self.rule {
-            Rule::AdamW { .. } => OptimizerState { m: zeros(), v: zeros() },
-            Rule::Sgd { momentum } if momentum > 0.0 => {
-                OptimizerState { m: zeros(), v: Flat::default() }
-            }
-            Rule::Sgd { .. } => OptimizerState::default(),
+        match self.rule.moment_count() {
+            0 => OptimizerState::default(),
+            1 => OptimizerState { m: zeros(), v: Flat::default() },
+            _ => OptimizerState { m: zeros(), v: zeros() },
         }
     }
 

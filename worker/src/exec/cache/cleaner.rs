@@ -1,5 +1,5 @@
-//! Evicts cache entries in the background. Jobs and other programs fill the disk too, and a worker with a full disk gets no
-//! task that could make room.
+//! Evicts cache entries in the background. Jobs and other programs also fill the disk, and a worker
+//! with a full disk gets no new task that would trigger an eviction.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -17,9 +17,10 @@ use super::room::{CacheRoot, DiskSpace, KINDS};
 use crate::paths::descriptor;
 
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
-/// Entries that were in use can have kept the caches above their limit.
+/// The size limit is rechecked periodically, because entries that were in use may have kept the
+/// caches above it.
 const LIMIT_INTERVAL: Duration = Duration::from_secs(600);
-/// A little more than the health check of the worker's folder asks for.
+/// Slightly more than the worker's health check requires for its folder.
 const WORKER_FREE_BYTES_MIN: u64 = 80 << 20;
 
 /// The cleaner's thread ends when this is dropped.
@@ -28,7 +29,8 @@ pub(crate) struct CacheCleaner {
 }
 
 impl CacheCleaner {
-    /// `cache`: any of the host's caches. `limit`: `worker.cache_size`.
+    /// Starts the cleaner thread. `cache` can be any of the host's caches, and `limit` is
+    /// `worker.cache_size`.
     pub(crate) fn start(
         cache: &HostCache,
         worker_folder: &Path,
@@ -39,7 +41,7 @@ impl CacheCleaner {
         let (stop, stopped) = mpsc::channel();
 
         thread::Builder::new().name("cache-cleaner".into()).spawn(move || {
-            // A limit that was lowered applies at once.
+            // Apply a configured limit immediately, in case it was lowered.
             let mut is_limit_due = limit.is_some();
             let mut limited_at = Instant::now();
             loop {
@@ -71,7 +73,7 @@ fn relieve_full_disks(host: &CacheRoot, worker_folder: &Path) {
         has_evicted |= host.evict_until_free(worker_folder, wanted);
         for project in project_folders(worker_folder) {
             has_evicted |= free_in_home(&project.join("home"), wanted).unwrap_or(false);
-            // The project's models belong to the worker.
+            // The project's cached models are owned by the worker, so no user switch is needed.
             has_evicted |= CacheRoot(project).evict_until_free(worker_folder, wanted);
         }
     }
@@ -86,9 +88,10 @@ fn project_folders(worker_folder: &Path) -> impl Iterator<Item = PathBuf> {
     projects.into_iter().flatten().flatten().map(|project| project.path())
 }
 
-/// Evicts with the file permissions of the project's user, who can put links anywhere in the home.
+/// Evicts from a project's home folder as the project's user, because that user can put symlinks
+/// anywhere in it.
 fn free_in_home(home: &Path, bytes: u64) -> io::Result<bool> {
-    // The user cannot enter the folders above.
+    // Open the folder first, because the user cannot enter its parents.
     let opened = File::open(home)?;
     let owner = opened.metadata()?;
 

@@ -1,7 +1,9 @@
-//! The folders in which uv and pip keep downloads for Cohort. They are apart from the user's own, so that they can be emptied.
+//! Cohort's download caches for uv and pip. They are separate from the user's own caches, so that
+//! they can safely be emptied.
 //!
-//! uv neither flushes nor verifies its cache, and reuses a damaged file even after `--refresh`. So a marker with the boot id
-//! exists while the folder may have unflushed files, and a marker of another boot has the whole folder emptied.
+//! uv neither flushes nor verifies its cache, and reuses a damaged file even after `--refresh`. A
+//! marker with the boot id therefore exists while the folder may hold unflushed files. If a marker
+//! from another boot is found, the whole folder is emptied.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,7 +17,7 @@ use super::LOCK_INTERVAL;
 use super::entry::{create_lock_file, lock_if_unused};
 use crate::exec::container::deletion::delete_changes;
 
-/// The names of the two folders, among the environments.
+/// The cache folders' names, inside the environments folder.
 pub(in crate::exec) const UV_DOWNLOADS: &str = "uv";
 pub(in crate::exec) const PIP_DOWNLOADS: &str = "pip";
 /// Shared by all installers. uv takes this lock itself, too.
@@ -42,7 +44,8 @@ impl DownloadCache {
         lock.lock_shared()?;
         while self.has_other_marker(&marker)? {
             lock.unlock()?;
-            // With a shared home, the marker can be that of another host which is still installing.
+            // With a shared home folder, the marker may belong to another host that is still
+            // installing.
             if lock.try_lock().is_err() {
                 announce.call_once(|| {
                     eprintln!(
@@ -72,7 +75,7 @@ impl DownloadCache {
         self.0.join(LOCK)
     }
 
-    /// Empties the folder unless it is in use. Returns whether that has deleted anything.
+    /// Empties the folder unless it is in use. Returns whether anything was deleted.
     pub(super) fn evict(&self) -> bool {
         // Earlier releases had no lock in pip's folder.
         let _ = create_lock_file(&self.lock_path());
@@ -80,9 +83,11 @@ impl DownloadCache {
         self.contents().is_ok_and(|paths| !paths.is_empty()) && self.empty().is_ok()
     }
 
-    /// The folder itself stays, because containers have it mounted. The caller holds the exclusive lock.
+    /// Deletes the contents but keeps the folder, which containers have mounted. The caller must
+    /// hold the exclusive lock.
     fn empty(&self) -> io::Result<()> {
-        // A half-deleted package would look complete. A disk that has no room for the marker needs the deletion anyway.
+        // Mark the cache first, since a half-deleted package would look complete. If the disk is
+        // too full for the marker, delete anyway.
         let _ = self.mark_damaged();
         for path in self.contents()?.iter().filter(|path| !is_marker(path)) {
             fs::remove_file(path).or_else(|_| delete_changes(path))?;
@@ -92,7 +97,7 @@ impl DownloadCache {
         self.contents()?.iter().try_for_each(fs::remove_file)
     }
 
-    /// Everything but the lock and the tag by which uv recognises its cache.
+    /// Lists everything except the lock file and the tag by which uv recognises its cache.
     fn contents(&self) -> io::Result<Vec<PathBuf>> {
         let paths = fs::read_dir(&self.0)?.flatten().map(|child| child.path());
         Ok(paths.filter(|path| !path.ends_with(LOCK) && !path.ends_with("CACHEDIR.TAG")).collect())

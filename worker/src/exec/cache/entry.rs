@@ -1,4 +1,4 @@
-//! One entry of a host's cache on the disk.
+//! The on-disk layout of one host cache entry.
 //!
 //! ```text
 //! NAME           made by one process
@@ -30,19 +30,19 @@ pub(super) struct Entry {
 pub(super) enum EntryState {
     /// Absent, incomplete or unusable.
     Missing,
-    /// An earlier release has completed it, but a power cut may have taken some of its data.
+    /// Completed by an earlier release without a flush, so a power cut may have lost some data.
     Unflushed,
     /// Smaller than when it was sealed.
     Shrunk,
     Sealed,
 }
 
-/// The size of a folder with all that is below it.
+/// The total size of a folder tree.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct FolderSize {
-    /// The lengths of its files.
+    /// The sum of the file lengths.
     content_bytes: u64,
-    /// The blocks that it takes.
+    /// The space allocated on disk.
     pub(super) disk_bytes: u64,
 }
 
@@ -51,11 +51,13 @@ impl FolderSize {
         Self::without(folder, &mut HashSet::new())
     }
 
-    /// Leaves out the blocks of the hard-linked files in `counted`, and adds this folder's to that set.
+    /// Measures a folder, skipping the blocks of hard-linked files already in `counted`. Adds this
+    /// folder's hard-linked files to `counted`.
     pub(super) fn without(folder: &Path, counted: &mut HashSet<(u64, u64)>) -> Self {
         let mut size = Self::default();
         let seal = folder.join(SEAL);
         let mut pending = vec![folder.to_owned()];
+
         while let Some(folder) = pending.pop() {
             for child in fs::read_dir(folder).into_iter().flatten().flatten() {
                 let Ok(metadata) = child.metadata() else { continue };
@@ -82,7 +84,7 @@ impl Entry {
         self.lock_path.with_extension("old")
     }
 
-    /// Takes the old copy back if a process was killed while replacing it.
+    /// Restores the old copy if a process was killed while replacing it.
     pub(super) fn restore_backup(&self) -> io::Result<()> {
         if self.folder.join(SEAL).exists() || !self.backup().join(SEAL).exists() {
             return Ok(());
@@ -95,7 +97,8 @@ impl Entry {
         create_lock_file(&self.lock_path)
     }
 
-    /// Whether an open lock file still has its name. After an eviction, other processes lock a new one.
+    /// Returns whether `lock` is still the file at the lock path. After an eviction, other
+    /// processes lock a new file.
     pub(super) fn has_lock_file(&self, lock: &File) -> bool {
         match (lock.metadata(), self.lock_path.metadata()) {
             (Ok(opened), Ok(named)) => file_id(&opened) == file_id(&named),
@@ -107,6 +110,7 @@ impl Entry {
         if !self.folder.join(SEAL).exists() || !(recipe.is_usable)(&self.folder) {
             return EntryState::Missing;
         }
+
         let Some(sealed) = self.sealed_size() else { return EntryState::Unflushed };
         if recipe.verifies_size && FolderSize::of(&self.folder).content_bytes < sealed.content_bytes
         {
@@ -135,7 +139,7 @@ impl Entry {
         delete_changes(&self.folder)
     }
 
-    /// Deletes the entry unless it is in use. Returns whether it has.
+    /// Deletes the entry unless it is in use. Returns whether it was deleted.
     pub(super) fn evict(&self) -> bool {
         let Some(lock) = lock_if_unused(&self.lock_path) else { return false };
         self.has_lock_file(&lock)

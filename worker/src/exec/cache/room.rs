@@ -1,5 +1,5 @@
-//! Keeps the caches of one user within their limits, and makes room on their disk. The least recently used entry goes first,
-//! whatever its kind.
+//! Keeps one user's caches within their limits, and frees space on their disk. The least recently
+//! used entry is evicted first, whatever its kind.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,15 +15,15 @@ use super::entry::{Entry, FolderSize, lock_if_unused};
 
 const ENVIRONMENTS: &str = "environments";
 const ADDED: &str = "added";
-/// The folders with entries. Nothing else below the root is ever deleted.
+/// The folders that hold cache entries. Nothing else under the root is ever deleted.
 pub(super) const KINDS: [&str; 6] = [ENVIRONMENTS, ADDED, "modules", "images", "models", "builds"];
-/// Entries of one kind that stay, besides those in use. Thousands of tiny ones would slow down every installation.
+/// Thousands of tiny entries would slow down every installation.
 const ENTRIES_MAX: usize = 32;
 const RESERVE_BYTES_MAX: u64 = 5 << 30;
-/// An entry that was used within this time is not evicted only to keep the reserve.
+/// An entry used this recently is not evicted merely to restore the reserve.
 const RECENT_USE: Duration = Duration::from_secs(600);
 
-/// The space on a file system, in bytes. All zero if it does not tell.
+/// The space on a file system, in bytes. All fields are zero if the space is unknown.
 #[derive(Default)]
 pub(super) struct DiskSpace {
     size: u64,
@@ -32,7 +32,7 @@ pub(super) struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// `path` need not exist yet.
+    /// Measures the file system of `path`, which need not exist yet.
     pub(super) fn of(path: &Path) -> Self {
         let Some(disk) = path.ancestors().find_map(|path| statvfs(path).ok()) else {
             return Self::default();
@@ -51,18 +51,17 @@ impl DiskSpace {
         }
     }
 
-    /// The room that new entries leave for checkpoints and logs.
+    /// Returns the space that new entries must leave free for checkpoints and logs.
     pub(super) fn reserve(&self) -> u64 {
         (self.size / 10).min(RESERVE_BYTES_MAX)
     }
 
-    /// Whether the disk is as good as full.
+    /// Returns whether the disk is practically full.
     pub(super) fn is_critical(&self) -> bool {
         self.free < self.reserve() / 5
     }
 }
 
-/// Something that can be evicted.
 enum Candidate {
     Entry(Entry),
     Downloads(DownloadCache),
@@ -95,7 +94,7 @@ impl Candidate {
         matches!(self, Self::Entry(entry) if entry.folder.with_file_name("").ends_with(kind))
     }
 
-    /// Its size, including the files that it shares with others.
+    /// Returns the size on disk, including files shared with other entries.
     fn estimated_bytes(&self) -> u64 {
         let sealed = match self {
             Self::Entry(entry) => entry.sealed_size(),
@@ -116,18 +115,20 @@ impl Candidate {
 pub(super) struct CacheRoot(pub(super) PathBuf);
 
 impl CacheRoot {
-    /// `None` if `cache` is only a temporary folder.
+    /// Returns the root above `cache`, or `None` if `cache` is only a temporary folder.
     pub(super) fn containing(cache: &Path) -> Option<Self> {
         let is_kind = KINDS.iter().any(|kind| cache.ends_with(kind));
         cache.parent().filter(|_| is_kind).map(|root| Self(root.to_owned()))
     }
 
-    /// Evicts entries on the disk of `path` until `bytes` are free there. Returns whether it has evicted any.
+    /// Evicts entries on `path`'s disk until `bytes` are free there. Returns whether anything was
+    /// evicted.
     pub(super) fn evict_until_free(&self, path: &Path, bytes: u64) -> bool {
         self.evict_matching(path, bytes, |_| true)
     }
 
-    /// Frees the reserve of the disk of `path`. Recent entries stay, or two jobs would keep evicting each other's.
+    /// Evicts entries until `path`'s disk has its reserve free. Recent entries are kept unless the
+    /// disk is almost full, or two jobs would keep evicting each other's.
     pub(super) fn restore_reserve(&self, path: &Path) {
         let is_old = |time: SystemTime| time.elapsed().is_ok_and(|age| age > RECENT_USE);
         let space = DiskSpace::of(path);
@@ -169,7 +170,7 @@ impl CacheRoot {
             }
         }
 
-        // The folder of a kind can be a link to a larger disk.
+        // Each kind's folder can be a symlink to a larger disk.
         let mut disks = Vec::from(KINDS.map(|kind| self.0.join(kind)));
         disks.sort_by_cached_key(|path| device_of(path));
         disks.dedup_by_key(|path| device_of(path));
@@ -177,14 +178,14 @@ impl CacheRoot {
         let default_limit = disks.iter().map(|disk| disk.size / 4).sum();
         let limit = limit.map_or(default_limit, |limit| limit.0);
 
-        // Two upper bounds usually spare the walk through every file.
+        // Two cheap upper bounds usually avoid walking every file.
         if disks.iter().map(|disk| disk.used).sum::<u64>() <= limit
             || candidates.iter().map(Candidate::estimated_bytes).sum::<u64>() <= limit
         {
             return;
         }
 
-        // A shared file counts for the last entry to go, because only that eviction frees it.
+        // A shared file counts toward the entry evicted last, because only that eviction frees it.
         let mut counted = HashSet::new();
         let mut kept_bytes = 0;
         for candidate in candidates.iter().rev() {
@@ -197,7 +198,7 @@ impl CacheRoot {
         }
     }
 
-    /// All entries: the least recently used first, and those in use last.
+    /// Returns all candidates, least recently used first, with those in use last.
     fn eviction_order(&self) -> Vec<Candidate> {
         let mut candidates = Vec::new();
         for cache in KINDS.map(|kind| self.0.join(kind)) {
@@ -216,7 +217,8 @@ impl CacheRoot {
         }
         candidates.sort_by_cached_key(|candidate| (candidate.is_in_use(), candidate.last_use()));
 
-        // Environments are hard links into uv's cache, so deleting them frees nothing until that is gone.
+        // Environments are hard links into uv's cache, so evict that cache first or deleting them
+        // frees nothing.
         let uv_folder = self.0.join(ENVIRONMENTS).join(UV_DOWNLOADS);
         let uv = candidates.iter().position(|it| it.folder() == uv_folder && !it.is_in_use());
         let first_environment =
@@ -230,7 +232,7 @@ impl CacheRoot {
     }
 }
 
-/// The file system on which a path is, or would be created.
+/// Returns the device that holds `path`, or would hold it once created.
 fn device_of(path: &Path) -> Option<u64> {
     path.ancestors().find_map(|path| path.metadata().ok()).map(|metadata| metadata.dev())
 }

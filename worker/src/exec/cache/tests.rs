@@ -1,4 +1,4 @@
-//! Eviction and repair, on real folders.
+//! Tests cache eviction and repair on real folders.
 
 use super::downloads::DownloadCache;
 use super::*;
@@ -10,7 +10,7 @@ fn write(folder: &Path, content: &[u8]) -> Result<(), ExecError> {
     fs::write(folder.join("file"), content).map_err(file_error(folder))
 }
 
-/// Adds an entry of 1 MiB that was last used at `second`, and returns its lock.
+/// Adds a 1 MiB entry and returns its lock.
 fn add(root: &Path, kind: &str, name: &str, second: u64) -> File {
     let content = Vec::from_iter((0..MIB).map(|at| (at * at % 65_521) as u8));
     let make = |folder: &Path| write(folder, &content);
@@ -27,7 +27,7 @@ fn the_oldest_unused_entry_of_any_kind_goes_first() {
     add(root, "models", "old", 2).unlock().expect("unlocked");
     add(root, "environments", "new", 3).unlock().expect("unlocked");
     write(&root.join("images/foreign"), b"not an entry").expect("written");
-    // A file that uv's cache shares counts once.
+    // A file shared with uv's cache counts only once.
     fs::create_dir(root.join("environments/uv")).expect("created");
     fs::hard_link(root.join("environments/new/file"), root.join("environments/uv/file"))
         .expect("linked");

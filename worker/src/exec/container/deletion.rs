@@ -1,11 +1,11 @@
-//! Deletes folders that programs have written, also where they are read-only.
+//! Deletes folders that programs have written, even if they contain read-only folders.
 
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Deletes what a program has written over the files of an image.
+/// Deletes a folder tree, fixing permissions if necessary. A missing folder is not an error.
 pub(crate) fn delete_changes(changes: &Path) -> io::Result<()> {
     match fs::remove_dir_all(changes) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -17,8 +17,8 @@ pub(crate) fn delete_changes(changes: &Path) -> io::Result<()> {
     }
 }
 
-/// Lets the owner delete what is in a folder. Programs make read-only folders, and the kernel leaves one that even its
-/// owner cannot read.
+/// Gives the owner full access to every folder in a tree. Programs create read-only folders, and
+/// the kernel leaves one behind that even its owner cannot read.
 fn allow(folder: &Path) {
     let _ = fs::set_permissions(folder, Permissions::from_mode(0o700));
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {

@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::self_test;
+use super::self_test::{self, SelfTestError};
 use crate::host::resources::device_environment;
 use crate::tasks::ledger::Ledger;
 
@@ -92,9 +92,9 @@ impl FirstUse {
 ///
 /// # Errors
 /// What is wrong, and what to do.
-pub async fn test_first_gpu(program: &Path) -> Result<(), String> {
+pub async fn test_first_gpu(program: &Path) -> Result<(), GpuTestError> {
     let tested = test(program, Vec::new()).await;
-    tested.map_err(|wrong| advised(&format!("the self-test of the GPU: {wrong}")))
+    tested.map_err(|source| GpuTestError::SelfTest { source })
 }
 
 fn advised(wrong: &str) -> String {
@@ -107,7 +107,7 @@ async fn test_one(program: &Path, host: &HostResources, id: u32) -> Option<Strin
     Some(format!("the self-test of GPU {id}: {wrong}"))
 }
 
-async fn test(program: &Path, variables: Vec<(&str, String)>) -> Result<(), String> {
+async fn test(program: &Path, variables: Vec<(&str, String)>) -> Result<(), SelfTestError> {
     if std::env::var_os(SKIP_VARIABLE).is_some_and(|value| value == "1") {
         return Ok(());
     }
@@ -115,6 +115,19 @@ async fn test(program: &Path, variables: Vec<(&str, String)>) -> Result<(), Stri
     command.args([self_test::COMMAND, "--gpu"]).envs(variables);
     self_test::run_command(command, HANG_TIMEOUT).await
 }
+
+/// A GPU is not fit for use.
+#[derive(Debug, thiserror::Error)]
+pub enum GpuTestError {
+    /// The GPU's self-test did not succeed.
+    #[error("{}", advised(&format!("the self-test of the GPU: {source}")))]
+    SelfTest {
+        /// The way in which the test failed.
+        source: SelfTestError,
+    },
+}
+
+api::error_into_message!(GpuTestError);
 
 #[cfg(test)]
 mod tests {

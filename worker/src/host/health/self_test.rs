@@ -18,11 +18,14 @@ const WORDS_BYTES_MAX: u64 = 2 << 10;
 pub(super) async fn run(program: &Path, limit: Duration) -> Result<(), String> {
     let mut command = Command::new(program);
     command.arg(COMMAND);
-    run_command(command, limit).await
+    Ok(run_command(command, limit).await?)
 }
 
 /// The same with arguments and variables.
-pub(super) async fn run_command(mut command: Command, limit: Duration) -> Result<(), String> {
+pub(super) async fn run_command(
+    mut command: Command,
+    limit: Duration,
+) -> Result<(), SelfTestError> {
     let shown = command.as_std().get_program().display().to_string();
     let mut child = command
         .stdin(Stdio::null())
@@ -30,7 +33,7 @@ pub(super) async fn run_command(mut command: Command, limit: Duration) -> Result
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| format!("cannot start `{shown}`: {error}"))?;
+        .map_err(|error| SelfTestError::Spawn { program: shown, source: error })?;
     let stdout = child.stdout.take();
     let ends = async {
         let mut words = Vec::new();
@@ -45,12 +48,54 @@ pub(super) async fn run_command(mut command: Command, limit: Duration) -> Result
         Ok(Ok((status, words))) => {
             let words = String::from_utf8_lossy(&words);
             let lines: Vec<&str> = words.lines().filter(|line| !line.trim().is_empty()).collect();
-            Err(if lines.is_empty() { status.to_string() } else { lines.join("; ") })
+            if lines.is_empty() {
+                return Err(SelfTestError::Exited { status });
+            }
+            Err(SelfTestError::Failed { output: lines.join("; ") })
         }
-        Ok(Err(error)) => Err(format!("cannot wait for it: {error}")),
-        Err(_) => Err(format!("it did not end within {} s", limit.as_secs())),
+        Ok(Err(error)) => Err(SelfTestError::Wait { source: error }),
+        Err(_) => Err(SelfTestError::TimedOut { limit }),
     }
 }
+
+/// The self-test process did not succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum SelfTestError {
+    /// The process cannot be started.
+    #[error("cannot start `{program}`: {source}")]
+    Spawn {
+        /// The program's path.
+        program: String,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The process failed without output.
+    #[error("{status}")]
+    Exited {
+        /// The exit status.
+        status: std::process::ExitStatus,
+    },
+    /// The process failed and printed the reason.
+    #[error("{output}")]
+    Failed {
+        /// The printed lines, separated by semicolons.
+        output: String,
+    },
+    /// The output or exit status cannot be read.
+    #[error("cannot wait for it: {source}")]
+    Wait {
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The process exceeded its time limit.
+    #[error("it did not end within {} s", limit.as_secs())]
+    TimedOut {
+        /// The time limit.
+        limit: Duration,
+    },
+}
+
+api::error_into_message!(SelfTestError);
 
 #[cfg(test)]
 mod tests {

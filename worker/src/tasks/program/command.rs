@@ -248,6 +248,9 @@ pub(super) fn program(
         working: working.clone(),
         stored,
         fetched: None,
+        label: None,
+        note: None,
+        is_standalone: false,
     };
     // After the plan, where it would replace the value of an image.
     if let Some((name, value)) = nccl_for_driver() {

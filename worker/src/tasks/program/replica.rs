@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api::exec::{ExecPlan, ModelPlans};
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::rules::Watch;
 use api::spec::command::{CommandAssignment, CommandSpec};
 use api::spec::model::Member;
 use api::units::ByteSize;
 use api::{Rank, TaskId};
-use serde_json::{Value, json};
 
 use super::ranks::SERVER_PROCESSES;
 use super::{Program, command};
@@ -33,7 +33,7 @@ pub(super) struct Programs {
     pub(super) environment: BTreeMap<String, String>,
     pub(super) note: Option<String>,
     /// The input of `cluster exec`. For several containers a list, with null for a built-in model.
-    pub(super) exec: Value,
+    pub(super) exec: ModelPlans,
 }
 
 /// The memory for many models. While an endpoint changes, a host has each replica twice.
@@ -58,11 +58,12 @@ pub(super) fn programs(
     let exec = match &serve.model.chain {
         Some(chain) => {
             let members = chain.containers.iter().enumerate();
-            members
+            let plans = members
                 .map(|member| container(task, member, whole, serve, tenancy, secrets, shared))
-                .collect()
+                .collect();
+            ModelPlans::Chain(plans)
         }
-        None => serde_json::from_slice(&program.input).ok()?,
+        None => ModelPlans::Single(serde_json::from_slice(&program.input).ok()?),
     };
     Some(Programs { environment: program.environment, note: program.note, exec })
 }
@@ -76,22 +77,32 @@ fn container(
     tenancy: Option<&Arc<Tenancy>>,
     secrets: &TaskSecrets,
     shared: &Surroundings,
-) -> Value {
-    let Some(mut spec) = member.fact.program.as_deref().cloned() else { return Value::Null };
+) -> Option<ExecPlan> {
+    let mut spec = member.fact.program.as_deref().cloned()?;
     spec.environment.extend(whole.environment.clone());
     (spec.instance, spec.resources) = (whole.instance.clone(), whole.resources.clone());
     let own = ServeAssignment { model: member.fact.clone(), ..serve.clone() };
     let note = spec.note.clone();
     let program = program(task, spec, &own, tenancy, secrets, shared);
-    let mut exec: Value = serde_json::from_slice(&program.input).unwrap_or_default();
-    for place in ["/opt_ml/folder", "/opt_ml/changes", "/container/changes", "/models"] {
-        if let Some(Value::String(folder)) = exec.pointer_mut(place) {
-            *folder += &format!("-{index}");
-        }
+    let mut exec: ExecPlan = serde_json::from_slice(&program.input).ok()?;
+
+    // The containers must not share these folders.
+    let suffix = format!("-{index}");
+    if let Some(opt_ml) = &mut exec.opt_ml {
+        opt_ml.folder += &suffix;
+        opt_ml.changes += &suffix;
     }
-    exec["environment"] = json!(program.environment);
-    (exec["label"], exec["note"]) = (json!(member.name), json!(note));
-    exec
+    if let Some(container) = &mut exec.container {
+        container.changes += &suffix;
+    }
+    if let Some(models) = &mut exec.models {
+        models.as_mut_os_string().push(&suffix);
+    }
+
+    exec.environment = program.environment;
+    exec.label = Some(member.name.clone());
+    exec.note = note;
+    Some(exec)
 }
 
 fn program(

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::config::{ClusterConfig, StoreSection};
+use api::exec::{Fetched, ModelPlans};
 use api::protocol::data_plane::DataPlane;
 use api::protocol::events::ModelFact;
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::HostResources;
 use api::{Generation, Name, Rank, Secret, TaskId};
-use serde_json::{Value, json};
 use store::Store;
 use tempfile::TempDir;
 
@@ -63,7 +63,7 @@ impl Standalone {
         (name, model): (Name, ModelFact),
         folders: &BTreeMap<String, PathBuf>,
         has_gpu: bool,
-    ) -> Result<Value, WorkerError> {
+    ) -> Result<ModelPlans, WorkerError> {
         let shared = surroundings(self.0.path(), program, name.clone()).await?;
         let task = TaskId { workload: name.clone(), generation: Generation(1), rank: Rank(0) };
         let serve = ServeAssignment {
@@ -81,22 +81,23 @@ impl Standalone {
         let Some(mut programs) =
             replica::programs(&task, &serve, None, &TaskSecrets::default(), &shared)
         else {
-            return Ok(Value::Null);
+            return Ok(ModelPlans::Chain(Vec::new()));
         };
         let all = match &mut programs.exec {
-            Value::Array(all) => all.iter_mut().filter(|it| it.is_object()).collect(),
-            only => {
-                only["environment"] = json!(programs.environment);
-                vec![only]
+            ModelPlans::Chain(all) => all.iter_mut().flatten().collect(),
+            ModelPlans::Single(only) => {
+                only.environment = programs.environment;
+                vec![&mut **only]
             }
         };
         for exec in all {
-            let folder = exec["model"]["key"].as_str().and_then(|key| folders.get(key));
-            exec["fetched"] = json!({ "channels": {}, "model": folder });
-            exec["is_standalone"] = true.into();
-            exec["setup_token"] = json!(null);
+            let folder = exec.model.as_ref().and_then(|model| folders.get(&model.key));
+            exec.fetched =
+                Some(Fetched { channels: BTreeMap::new(), model: folder.cloned(), former: None });
+            exec.is_standalone = true;
+            exec.setup_token = None;
             if !has_gpu {
-                exec["environment"]["CUDA_VISIBLE_DEVICES"] = "".into();
+                exec.environment.insert("CUDA_VISIBLE_DEVICES".into(), String::new());
             }
         }
         Ok(programs.exec)

@@ -1,4 +1,7 @@
-//! Names a metric as CloudWatch does, and asks for its values. `frontends/client/src/statistics` reads them.
+//! CloudWatch-style metric identifiers, and queries for their statistics.
+//! `frontends/client/src/statistics` runs the queries.
+
+mod error;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,30 +10,32 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+pub use self::error::MetricError;
 use crate::decision::{Millis, Task};
 use crate::kinds::task::TaskType;
 use crate::text::quoted;
 
-/// Reads the periods, the oldest first.
+/// Reads a metric's statistic for each period, oldest first.
 pub static READ: TaskType<ProjectReading, Vec<Option<Datapoint>>> =
     TaskType::light("read a metric");
 
-/// The limits of CloudWatch.
+/// This limit and the next two are CloudWatch's.
 const DIMENSIONS_MAX: usize = 30;
 const NAME_CHARS_MAX: usize = 255;
 const VALUE_CHARS_MAX: usize = 1_024;
-/// Points of workers and gateways are in the store within this time. A newer period would seem quieter than it was.
+/// Points from workers and gateways reach the store within this time. A more recent period would
+/// look quieter than it was.
 const LAG_MS: u64 = 8_000;
 
 /// A metric of the cluster, or one that a user sends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Metric {
-    /// Such as `AWS/SageMaker`.
+    /// The namespace, such as `AWS/SageMaker`.
     pub namespace: String,
-    /// Such as `ModelLatency`.
+    /// The metric name, such as `ModelLatency`.
     pub name: String,
-    /// Such as `EndpointName = digits`.
+    /// The dimensions, such as `EndpointName = digits`.
     #[serde(default)]
     pub dimensions: BTreeMap<String, String>,
     /// Only values in this unit count.
@@ -38,7 +43,7 @@ pub struct Metric {
     pub unit: Option<String>,
 }
 
-/// What the dimensions of a metric name.
+/// The resource that a metric's dimensions identify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner<'a> {
     /// A job, a command or another run.
@@ -47,45 +52,45 @@ pub enum Owner<'a> {
     Host(&'a str),
     /// An endpoint.
     Endpoint(&'a str),
-    /// Nothing that the cluster measures: a user sends its values.
+    /// A custom metric, whose values a user sends.
     User,
 }
 
 impl Metric {
-    /// The namespace of the requests of endpoints.
+    /// The namespace of endpoint request metrics.
     pub const REQUESTS: &str = "AWS/SageMaker";
-    /// That of their replicas.
+    /// The namespace of endpoint replica metrics.
     pub const INSTANCES: &str = "/aws/sagemaker/Endpoints";
-    /// That of training jobs and other runs.
+    /// The namespace of training jobs and other runs.
     pub const TRAINING: &str = "/aws/sagemaker/TrainingJobs";
-    /// That of processing jobs.
+    /// The namespace of processing jobs.
     pub const PROCESSING: &str = "/aws/sagemaker/ProcessingJobs";
-    /// The dimension of a run.
+    /// The dimension that names a run.
     pub const JOB: &str = "TrainingJobName";
-    /// The dimension of one of its processes.
+    /// The dimension that names one process of a run.
     pub const HOST: &str = "Host";
-    /// The dimension of an endpoint.
+    /// The dimension that names an endpoint.
     pub const ENDPOINT: &str = "EndpointName";
-    /// That of an inference component, which is an endpoint, too.
+    /// The dimension that names an inference component, which is also an endpoint.
     pub const COMPONENT: &str = "InferenceComponentName";
-    /// The dimension of one of its variants.
+    /// The dimension that names an endpoint variant.
     pub const VARIANT: &str = "VariantName";
-    /// The dimension of the replicas that serve one of its configurations.
+    /// The dimension that selects the replicas of one endpoint configuration.
     pub const CONFIG: &str = "EndpointConfigName";
 
-    /// A metric in any unit.
+    /// Creates a metric that matches values in any unit.
     pub fn new(namespace: &str, name: &str, dimensions: &[(&str, &str)]) -> Self {
         let dimensions = dimensions.iter().map(|&(name, value)| (name.into(), value.into()));
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
         Self { namespace, name, dimensions: dimensions.collect(), unit: None }
     }
 
-    /// The value of a dimension.
+    /// Returns the value of a dimension.
     pub fn dimension(&self, name: &str) -> Option<&str> {
         self.dimensions.get(name).map(String::as_str)
     }
 
-    /// Who measures it.
+    /// Returns the resource that the metric belongs to.
     pub fn owner(&self) -> Owner<'_> {
         let namespace = self.namespace.to_lowercase();
         let own = self.dimension(Self::JOB).map(Owner::Job);
@@ -96,12 +101,13 @@ impl Metric {
             .unwrap_or(Owner::User)
     }
 
-    /// Checks its names. The error is a message for the user.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the metric's names and dimensions. The error is a message for the user.
+    pub fn check(&self) -> Result<(), MetricError> {
         if self.dimensions.len() > DIMENSIONS_MAX {
             let found = self.dimensions.len();
-            return Err(format!("found {found} dimensions, expected at most {DIMENSIONS_MAX}"));
+            return Err(MetricError::TooManyDimensions { count: found });
         }
+
         let names = [("namespace", &self.namespace), ("name of a metric", &self.name)].into_iter();
         let names = names.chain(self.unit.iter().map(|unit| ("unit", unit)));
         let names = names.chain(self.dimensions.keys().map(|name| ("name of a dimension", name)));
@@ -110,37 +116,35 @@ impl Metric {
         for ((what, text), most) in names.map(|text| (text, NAME_CHARS_MAX)).chain(values) {
             if !(1..=most).contains(&text.chars().count()) || text.contains(char::is_control) {
                 let found = quoted(text);
-                return Err(format!(
-                    "{found} is no {what}: expected 1 to {most} printable characters"
-                ));
+                return Err(MetricError::InvalidText { text: found, part: what, max_chars: most });
             }
         }
-        // Otherwise the values of the whole endpoint would pass for those of a part.
+
+        // With an unknown dimension, the whole endpoint's values would be mistaken for those of a
+        // subset.
         let known = [Self::ENDPOINT, Self::VARIANT, Self::CONFIG];
         let is_known = |name: &str| known.contains(&name) || name == Self::COMPONENT;
         let other = self.dimensions.keys().find(|name| !is_known(name));
         if let (Owner::Endpoint(_), Some(other)) = (self.owner(), other) {
             let (found, known) = (quoted(other), known.join(", "));
-            return Err(format!("endpoints have no dimension {found} here: expected {known}"));
+            return Err(MetricError::UnknownEndpointDimension { dimension: found, known });
         }
+
         let is_own = [Self::REQUESTS, Self::INSTANCES, Self::TRAINING, Self::PROCESSING]
             .contains(&self.namespace.as_str());
         match is_own && self.owner() == Owner::User {
-            true => Err(format!(
-                "only metrics with the dimension {}, {} or {} are available here",
-                Self::JOB,
-                Self::HOST,
-                Self::ENDPOINT
-            )),
+            true => Err(MetricError::MissingOwnerDimension),
             false => Ok(()),
         }
     }
 
-    /// One of its values for people. SageMaker measures durations in microseconds.
+    /// Formats a value for display. Durations, which SageMaker measures in microseconds, are shown
+    /// in milliseconds.
     pub fn shown(&self, value: f64) -> String {
         let is_time = self.namespace == Self::REQUESTS
             && (self.name.ends_with("Latency") || self.name.ends_with("Time"));
         let (value, unit) = if is_time { (value / 1e3, " ms") } else { (value, "") };
+
         let text = api::shown::metric(value);
         let has_zeros = text.contains('.') && !text.contains('e');
         format!(
@@ -149,19 +153,20 @@ impl Metric {
         )
     }
 
-    /// The id of the run that has the values that the users of a project send to its namespace.
+    /// Returns the id of the run that stores the custom values that a project sends to this
+    /// namespace.
     pub fn run_id(&self, project: &str) -> String {
         let name = api::records::place(project, &format!("metrics of {}", self.namespace));
         api::hex(&Sha256::digest(name)[..16])
     }
 
-    /// The time up to which its values are complete.
+    /// Returns the time up to which the metric's values are complete.
     pub fn known_until(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(if self.owner() == Owner::User { 0 } else { LAG_MS })
     }
 }
 
-/// "ModelLatency of digits, AllTraffic".
+/// Formats the metric like "ModelLatency of digits, AllTraffic".
 impl fmt::Display for Metric {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let values: Vec<&str> = self.dimensions.values().map(String::as_str).collect();
@@ -172,7 +177,7 @@ impl fmt::Display for Metric {
     }
 }
 
-/// What is computed from the samples of a period.
+/// The aggregate computed from a period's samples.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[allow(missing_docs, reason = "the names of CloudWatch")]
@@ -221,7 +226,7 @@ impl fmt::Display for Statistic {
 
 api::written_as_text!(Statistic);
 
-/// Asks for a statistic of periods that follow each other.
+/// A query for a metric's statistic over consecutive periods.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Reading {
     /// The metric.
@@ -230,9 +235,9 @@ pub struct Reading {
     pub statistic: Statistic,
     /// The length of a period.
     pub period_seconds: u64,
-    /// Their number.
+    /// Number of periods.
     pub periods: u32,
-    /// When the last one ends.
+    /// When the last period ends.
     pub end_ms: u64,
 }
 
@@ -246,25 +251,25 @@ pub struct Datapoint {
 }
 
 impl Reading {
-    /// The newest period whose values are complete.
+    /// Builds a query for the newest period whose values are complete.
     pub fn latest(metric: Metric, statistic: Statistic, period_seconds: u64, now: Millis) -> Self {
         let end_ms = metric.known_until(now.0);
         Self { metric, statistic, period_seconds, periods: 1, end_ms }
     }
 
-    /// The task that reads them.
+    /// Returns the task that runs this query.
     pub fn task(self, name: String) -> Task {
         READ.task(name, &ProjectReading { reading: self, project: String::new() })
     }
 }
 
-/// The input of [`READ`].
+/// The input of [`READ_METRIC`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProjectReading {
-    /// What is read.
+    /// The query to run.
     #[serde(flatten)]
     pub reading: Reading,
-    /// With whose rights. The leader fills it in.
+    /// The project whose permissions apply. Filled in by the leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
 }

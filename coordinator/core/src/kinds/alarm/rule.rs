@@ -1,4 +1,4 @@
-//! When a metric raises an alarm. The rules are CloudWatch's.
+//! Threshold rules that decide when a metric raises an alarm. They follow CloudWatch's semantics.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use super::metric::{Datapoint, Metric, Reading, Statistic};
 use super::{State, Verdict};
 use crate::text::count;
 
-/// So many earlier periods take the place of newer ones without data.
+/// Number of extra, earlier periods that can substitute for newer ones without data.
 const SPARE_PERIODS: u32 = 2;
 /// An alarm looks back for at most a week, as in CloudWatch.
 const SECONDS_MAX: u64 = 7 * 86_400;
@@ -20,28 +20,28 @@ const PERIODS_MAX: u32 = 10_000;
 pub struct Rule {
     /// The metric.
     pub metric: Metric,
-    /// What is computed for each period.
+    /// The aggregate computed for each period.
     pub statistic: Statistic,
     /// The length of a period.
     pub period_seconds: u64,
-    /// So many of the last periods count.
+    /// Number of recent periods that are evaluated.
     pub periods: u32,
-    /// So many of them must breach the threshold; absent: all.
+    /// How many of those periods must breach the threshold. Defaults to all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub breaches: Option<u32>,
-    /// Which values breach it.
+    /// How values are compared with the threshold.
     pub comparison: Comparison,
     /// The threshold.
     pub threshold: f64,
-    /// What a period without data means.
+    /// How a period without data is treated.
     #[serde(default)]
     pub missing: Missing,
-    /// A period with too few samples for the percentile changes nothing.
+    /// Whether the state stays unchanged if a period has too few samples for the percentile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_few_samples: bool,
 }
 
-/// Where the values are that breach a threshold.
+/// Which side of a threshold counts as a breach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "the names say it")]
@@ -63,30 +63,31 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// What a period without data means.
+/// How a period without data is treated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Missing {
-    /// It does not count. If no period has data, they are insufficient.
+    /// The period does not count. If no period has data, the state is "insufficient data".
     #[default]
     Missing,
     /// The state stays, unless the other periods decide.
     Ignore,
-    /// It breaches the threshold.
+    /// The period counts as a breach.
     Breaching,
-    /// It does not.
+    /// The period counts as within the threshold.
     NotBreaching,
 }
 
 impl Rule {
-    /// How many periods must breach the threshold.
+    /// Returns how many periods must breach the threshold.
     pub fn needed(&self) -> u32 {
         self.breaches.unwrap_or(self.periods)
     }
 
-    /// The error is a message for the user.
+    /// Validates the rule. The error is a message for the user.
     pub(super) fn check(&self) -> Result<(), String> {
         self.metric.check()?;
+
         let (seconds, periods, needed) = (self.period_seconds, self.periods, self.needed());
         if !(1..=PERIODS_MAX).contains(&periods) {
             return Err(format!("found {periods} periods, expected 1 to {PERIODS_MAX}"));
@@ -106,12 +107,14 @@ impl Rule {
         Ok(())
     }
 
-    /// The time between two looks at the metric. No period is longer, so every value is in the last period once.
+    /// Returns the time between evaluations. It never exceeds the period, so every value falls in
+    /// the latest period at least once.
     pub(super) fn interval_ms(&self) -> u64 {
         1_000 * if self.period_seconds < 3_600 { self.period_seconds.clamp(1, 10) } else { 60 }
     }
 
-    /// What [`Rule::judge`] needs at this time. The periods slide with it.
+    /// Returns the query whose result [`AlarmRule::evaluate`] needs. The periods slide with
+    /// `now_ms`.
     pub fn reading(&self, now_ms: u64) -> Reading {
         Reading {
             metric: self.metric.clone(),
@@ -137,7 +140,8 @@ impl Rule {
         self.ignores_few_samples && tail > 0.0 && point.samples < (10.0 / tail).round()
     }
 
-    /// The state for these periods, the oldest first. `None`: it stays as it is.
+    /// Returns the state for these periods, given oldest first, or `None` to keep the current
+    /// state.
     pub fn judge(&self, periods: &[Option<Datapoint>]) -> Option<Verdict> {
         let (all, needed) = (self.periods as usize, self.needed() as usize);
         let aged = periods.iter().rev().zip(1_usize..).filter_map(|(it, age)| Some(((*it)?, age)));
@@ -145,11 +149,13 @@ impl Rule {
         if known.iter().any(|(point, _)| self.has_few_samples(point)) {
             return None;
         }
+
         let breaching = known.iter().filter(|(point, _)| self.is_breach(point.value)).count();
         let absent = all - known.len();
-        // Nothing speaks against the breaches, and enough time has passed for more data to come.
-        let is_overdue = breaching == known.len() && known.last().is_some_and(|it| it.1 >= needed);
+        // Every known point breaches, and enough time has passed for more data to have arrived.
+        let is_overdue = breaching == known.len() && known.last().is_some_and(|(_, age)| *age >= needed);
         let is_undecided = absent > 0 && breaching == known.len();
+
         let state = match self.missing {
             _ if breaching >= needed => State::Alarm,
             Missing::Breaching if breaching + absent >= needed => State::Alarm,
@@ -158,6 +164,7 @@ impl Rule {
             Missing::Missing | Missing::Ignore if is_undecided => return None,
             _ => State::Ok,
         };
+
         let value = known.first().map(|(point, _)| point.value);
         let Self { statistic, metric, comparison, .. } = self;
         let threshold = metric.shown(self.threshold);
@@ -174,6 +181,7 @@ impl Rule {
                  was {last}"
             ),
         };
+
         if value.is_some() && absent > 0 {
             reason += &format!(", and {} had no data", count(absent, "period"));
         }
@@ -181,7 +189,7 @@ impl Rule {
     }
 }
 
-/// "p99 of ModelLatency of digits above 50 ms in 2 of 3 periods of 60 s".
+/// Formats the rule like "p99 of ModelLatency of digits above 50 ms in 2 of 3 periods of 60 s".
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { statistic, metric, comparison, threshold, period_seconds, periods, .. } = self;
@@ -211,7 +219,8 @@ mod tests {
         }
     }
 
-    /// `X` breaches, `0` does not, and `-` has no data. The answer: alarm, ok, insufficient, or `=` for no change.
+    /// Evaluates a pattern in which `X` breaches, `0` does not, and `-` has no data. Returns `A`
+    /// (alarm), `O` (ok), `I` (insufficient data) or `=` (no change).
     fn judge(rule: &Rule, periods: &str) -> char {
         let point = |sign| Datapoint { value: if sign == 'X' { 2.0 } else { 1.0 }, samples: 99.0 };
         let periods: Vec<_> = periods.chars().map(|it| (it != '-').then(|| point(it))).collect();

@@ -1,4 +1,4 @@
-//! What the program of an analysis has found.
+//! The findings that an analysis program reports.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,21 +10,21 @@ use crate::kinds::alarm::Metric;
 use crate::kinds::task::TaskType;
 use crate::text::{count, list};
 
-/// Reads what the command of an analysis has saved.
+/// Reads the findings that an analysis's command has saved.
 pub static READ_FINDINGS: TaskType<Read, Findings> = TaskType::light("read the findings");
-/// So many violations are in a record. The files have all of them.
+/// Maximum number of violations stored in a record. The saved files have all of them.
 pub const VIOLATIONS_MAX: usize = 20;
-/// So many untested columns are named beside the verdict.
+/// Maximum number of untested columns named in a summary.
 const UNTESTED_NAMED: usize = 5;
 
-/// Asks for the findings of a command.
+/// The input of [`READ_FINDINGS`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Read {
-    /// Its id.
+    /// The command's id.
     pub command: Name,
-    /// For an execution of a monitor: where its numbers go, and with which time.
+    /// For a monitor execution, the metric to publish the results under, and their timestamp.
     pub metric: Option<(Metric, u64)>,
-    /// Its project. The leader fills it in.
+    /// The analysis's project. Filled in by the leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
 }
@@ -33,21 +33,21 @@ pub struct Read {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// It had no baseline, so it has checked nothing.
+    /// There was no baseline, so the data was only described.
     Described,
-    /// The data keep to the baseline.
+    /// The data conforms to the baseline.
     Passed,
-    /// They do not.
+    /// The data violates the baseline.
     Violations,
     /// There was nothing to check, or too little.
     NoData,
-    /// It has failed, or was stopped.
+    /// The analysis failed or was stopped.
     #[default]
     Failed,
 }
 
 impl Outcome {
-    /// Whether it says something about the data.
+    /// Returns whether the data was actually checked against a baseline.
     pub fn is_verdict(self) -> bool {
         matches!(self, Self::Passed | Self::Violations)
     }
@@ -69,35 +69,35 @@ impl fmt::Display for Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Findings {
-    /// In one word.
+    /// The overall outcome.
     pub outcome: Outcome,
-    /// The program's own words.
+    /// The program's own message.
     pub message: String,
-    /// The number of rows that it has analysed, if it says so.
+    /// Number of rows analysed, if the program reports it.
     pub rows: Option<u64>,
-    /// The number of rows that it could not read.
+    /// Number of rows that could not be read.
     pub unreadable: u64,
     /// The number of violations.
     pub count: u64,
-    /// The first of them.
+    /// The first violations.
     pub violations: Vec<Violation>,
     /// Changes that raise no alarm.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Violation>,
-    /// The first of the columns whose drift it could not test.
+    /// The first columns that could not be tested for drift.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub untested: Vec<Untested>,
-    /// The number of further ones.
+    /// Number of untested columns beyond those listed.
     #[serde(skip_serializing_if = "is_zero")]
     pub more_untested: usize,
-    /// The baseline lacks something, and later windows are to be compared with this one instead.
+    /// Whether later windows should be compared with this one, because the baseline is incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_reference: bool,
-    /// What else its reader should know.
+    /// Additional notes for the reader.
     pub notes: Vec<String>,
-    /// Its numbers, by their names in CloudWatch.
+    /// The computed metrics, keyed by CloudWatch name.
     pub metrics: BTreeMap<String, f64>,
-    /// The path of the readable report among what the command has saved.
+    /// The path of the human-readable report within the command's saved files.
     pub report: Option<String>,
 }
 
@@ -105,37 +105,37 @@ fn is_zero(number: &usize) -> bool {
     *number == 0
 }
 
-/// A column that could change without a violation.
+/// A column that cannot be tested, and so could drift without a violation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Untested {
-    /// Its name.
+    /// The column's name.
     pub name: String,
     /// Why it cannot be tested.
     pub reason: String,
 }
 
-/// Something that does not keep to the baseline.
+/// A deviation from the baseline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Violation {
     /// The column or the metric.
     #[serde(alias = "feature_name", alias = "metric_name")]
     pub name: String,
-    /// Such as `baseline_drift_check`.
+    /// The check that failed, such as `baseline_drift_check`.
     #[serde(alias = "constraint_check_type")]
     pub check: String,
-    /// In a sentence.
+    /// A one-sentence description.
     pub description: String,
 }
 
 impl Findings {
-    /// The columns or metrics with violations: "age, income".
+    /// Lists the columns or metrics with violations: "age, income".
     pub fn names(&self) -> String {
         names_of(&self.violations)
     }
 
-    /// The columns that were not tested: "id, comment".
+    /// Lists the columns that were not tested: "id, comment".
     pub fn untested_names(&self) -> String {
         let names = Vec::from_iter(self.untested.iter().take(UNTESTED_NAMED).map(|it| &*it.name));
         match self.untested.len() + self.more_untested - names.len() {
@@ -155,14 +155,14 @@ fn names_of(violations: &[Violation]) -> String {
     list(&names)
 }
 
-/// "2 violations in 500 rows: age, income; not tested: id".
+/// Formats a summary like "2 violations in 500 rows: age, income; not tested: id".
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.rows.map(|rows| count(rows, "row"));
         match self.outcome {
             Outcome::Described => write!(f, "analysed {}", rows.as_deref().unwrap_or("the data"))?,
             Outcome::NoData | Outcome::Failed => {
-                // The program says it in SageMaker's words, too.
+                // Drop SageMaker's wording for "no data", which would repeat the outcome.
                 match self.message.strip_prefix("Job inputs had no data") {
                     Some(why) => write!(f, "{}{why}", self.outcome)?,
                     None => write!(f, "{}: {}", self.outcome, self.message)?,
@@ -179,6 +179,7 @@ impl fmt::Display for Findings {
                 names.map_or(Ok(()), |names| write!(f, ": {names}"))?;
             }
         }
+
         if !self.warnings.is_empty() {
             write!(f, "; changed without an alarm: {}", names_of(&self.warnings))?;
         }

@@ -1,4 +1,5 @@
-//! The steps of an analysis: its files, its model, its command, its findings.
+//! Drives an analysis through its steps: gather the files, deploy the model, run the command, and
+//! read the findings.
 
 use api::ids::{ModelId, Name};
 use api::protocol::command::{Apply, Expected};
@@ -22,14 +23,15 @@ use crate::moved::{Base, default_folder_uri};
 use crate::text::clip;
 use crate::transaction::RecordKey;
 
-/// `Ok(None)`: it goes on. An error is its end without findings.
+/// `Ok(None)` means that the analysis continues. An error ends it without findings, with this phase
+/// and reason.
 type Progress = Result<Option<Findings>, (Phase, String)>;
 
 pub(super) fn reconcile(record: &mut RecordOf<Analysis>, view: &View<'_>) -> Plan {
     let mut plan = Plan::default();
     let endpoint = view.children::<EndpointRecord>(KIND_ENDPOINT).pop();
     if record.status.ended_ms.is_none() {
-        // It can move to the archive while its findings are read.
+        // The command may be archived while its findings are being read.
         let archived = || view.get(KIND_COMMAND, record.status.command.as_ref()?.as_str());
         let command = view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop().or_else(archived);
         let progress = match command {
@@ -37,6 +39,7 @@ pub(super) fn reconcile(record: &mut RecordOf<Analysis>, view: &View<'_>) -> Pla
             None => start(record, endpoint.as_ref(), view, &mut plan),
         };
         let Some(end) = progress.transpose() else { return plan };
+
         let (spec, status) = (&record.spec, &mut record.status);
         let is_failure = |outcome| match outcome {
             Outcome::Violations => spec.must_pass,
@@ -50,6 +53,7 @@ pub(super) fn reconcile(record: &mut RecordOf<Analysis>, view: &View<'_>) -> Pla
         };
         (status.findings, status.ended_ms, plan) = (end.ok(), Some(view.now.0), Plan::default());
     }
+
     let served = endpoint.filter(|it| it.desired != Desired::Deleted);
     plan.actions.extend(served.map(|it| Action::Delete(RecordKey::new(KIND_ENDPOINT, &it.id))));
     plan
@@ -59,7 +63,7 @@ fn failed<T>(reason: impl ToString) -> Result<T, (Phase, String)> {
     Err((Phase::Failed, reason.to_string()))
 }
 
-/// Names a task. Returns its result, if it has ended.
+/// Adds a task to the plan, and returns its result if it has ended.
 fn ask<In, Out>(
     work: &TaskType<In, Out>,
     input: &In,
@@ -85,12 +89,15 @@ fn start(
     } else if status.is_submitted {
         return failed("its command was deleted");
     }
+
     status.phase = Phase::Starting;
     let of_endpoint = spec.window.as_ref().filter(|it| !it.source.is_batch);
-    if let Some(time) = of_endpoint.map(|it| it.end_ms + SETTLE_MS).filter(|it| *it > view.now.0) {
+    let settle_time = of_endpoint.map(|window| window.end_ms + SETTLE_MS);
+    if let Some(time) = settle_time.filter(|time| *time > view.now.0) {
         (status.reason, plan.wake) = ("waiting for the last requests".into(), Some(Millis(time)));
         return Ok(None);
     }
+
     let gets_keys = (spec.model.is_some() || spec.wants_keys) && spec.command.secrets.is_empty();
     let (window, output) = (spec.window.clone(), spec.output.clone());
     let mut channels = spec.command.channels.clone();
@@ -99,7 +106,8 @@ fn start(
     let user = gets_keys.then(|| record.owner.clone());
     let are_keys_optional = gets_keys && spec.model.is_none();
 
-    // Clusters may share an explicit address on purpose.
+    // Filter by cluster only in the default folder, because clusters may share an explicit URI on
+    // purpose.
     let default_capture = default_folder_uri(view.store, &record.project, "capture");
     let reads_default = window.as_ref().is_some_and(|window| window.source.uri == default_capture);
     let mark = Base::of(view.records()).filter(|_| reads_default).map(|base| base.mark);
@@ -109,11 +117,13 @@ fn start(
         status.reason = "gathering its inputs".into();
         return Ok(None);
     };
+
     status.files = spec.window.as_ref().map(|_| gathered.files);
     status.cursor.clone_from(&gathered.cursor);
     if let Some(message) = gathered.lacks {
         return Ok(Some(Findings { outcome: Outcome::NoData, message, ..Findings::default() }));
     }
+
     if let Some(model) = &spec.model {
         status.reason = format!("starting the model `{model}`");
         let Some(EndpointRecord { status: of, .. }) = endpoint else {
@@ -129,6 +139,7 @@ fn start(
             return Ok(None);
         }
     }
+
     let mut command = command_of(spec, &record.name, gathered);
     command.environment.extend(endpoint.map(|it| ("endpoint_name".into(), it.id.clone())));
     plan.actions.push(Action::Submit(command.into()));
@@ -136,31 +147,35 @@ fn start(
     Ok(None)
 }
 
-/// The endpoint that serves the model of the analysis with this id.
+/// Builds the request for the endpoint that serves the model of the analysis with this id.
 fn deployment(id: &str, model: &str) -> Result<Apply, String> {
     let name = format!("analysis-{:.12}", pipeline::digest(&id.into()));
     let name = name.parse::<Name>().map_err(|error| error.to_string())?;
     let model = model.parse::<ModelId>().map_err(|error| error.to_string())?;
+
     let mut spec = EndpointSpec::default();
     spec.deploy(&EndpointStatus::default(), model, None, None);
     Ok(Apply { expected: Expected::Absent, ..Apply::new(KIND_ENDPOINT, name, json!(spec)) })
 }
 
-/// The template with what belongs to this analysis.
+/// Fills in the spec's command template with this analysis's name, inputs and output.
 fn command_of(spec: &AnalysisSpec, name: &Name, gathered: Gathered) -> CommandSpec {
     let mut command = CommandSpec { name: name.clone(), ..spec.command.clone() };
     command.secrets.extend(gathered.secrets);
+
     if let Some(window) = &spec.window {
         let times = [("start_time", window.start_ms), ("end_time", window.end_ms)];
         let times = times.map(|(name, time)| (name.to_owned(), in_utc(time).unwrap_or_default()));
         command.environment.extend(times);
     }
+
     if let Some(uri) = &spec.output {
         let folder = command.outputs.first().map_or(SAVED_OUTPUT, |it| &it.folder).to_owned();
         let output = Output { folder, uri: uri.clone(), form: Form::Objects, when: When::AtEnd };
         command.outputs = vec![output];
     }
-    // The program and SageMaker's clients read the request of a processing job.
+
+    // Update the processing job request too, because the program and SageMaker clients read it.
     if let Some((request, paths)) = command.request.as_mut().zip(command.processing.as_ref())
         && spec.window.is_some()
     {
@@ -171,6 +186,7 @@ fn command_of(spec: &AnalysisSpec, name: &Name, gathered: Gathered) -> CommandSp
         if let Some(uri) = request.pointer_mut("/ProcessingOutputConfig/Outputs/0/S3Output/S3Uri") {
             *uri = json!(spec.output);
         }
+
         let inputs = gathered.channels.iter().filter_map(|(channel, (uri, _))| {
             let path = format!("/opt/ml/{}", paths.inputs.get(channel)?.display());
             let from = json!({
@@ -183,6 +199,7 @@ fn command_of(spec: &AnalysisSpec, name: &Name, gathered: Gathered) -> CommandSp
             all.extend(inputs);
         }
     }
+
     for (channel, (uri, selection)) in gathered.channels {
         command.channels.insert(channel.clone(), uri);
         command.selections.insert(channel, selection);
@@ -190,7 +207,7 @@ fn command_of(spec: &AnalysisSpec, name: &Name, gathered: Gathered) -> CommandSp
     command
 }
 
-/// Takes over the state of the command, and reads its findings when it has succeeded.
+/// Mirrors the command's state, and reads its findings once it has succeeded.
 fn follow(
     record: &mut RecordOf<Analysis>,
     Workload { id, spec, status: of, .. }: &Workload<CommandSpec>,
@@ -199,6 +216,7 @@ fn follow(
 ) -> Progress {
     let status = &mut record.status;
     status.command = Some(id.clone());
+
     let last = of.first_cause.as_ref().filter(|it| it.generation == of.generation);
     match (publish::phase(&spec.outputs, of), last.map(|failure| &failure.cause)) {
         (Phase::Succeeded, _) => {

@@ -1,7 +1,8 @@
-//! Which captured requests an execution of a monitor gets.
+//! Selects the *window* of captured requests that a monitor execution checks.
 //!
-//! A window consists of files, not of times: a file that arrives late belongs to the next window. The list of the files that
-//! were seen never changes. The leader commits the key of a new one only when their window has been checked.
+//! A window is a set of files rather than a time range, so a file that arrives late belongs to the
+//! next window. Each list of seen files is immutable. The leader commits the key of a new list only
+//! after its window has been checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ pub static GATHER: TaskType<Gather, Gathered> = TaskType::light("gather the inpu
 pub const DATA: &str = "data";
 /// The channel with their labels.
 pub const LABELS: &str = "labels";
-/// Files lie in folders by the hour.
+/// One hour, the period by which captured files are grouped into folders.
 pub const HOUR_MS: u64 = 3_600_000;
 /// Replicas write what they have captured within this time.
 pub const SETTLE_MS: u64 = 6_000;
@@ -28,26 +29,27 @@ pub const SETTLE_MS: u64 = 6_000;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Window {
-    /// Whose execution it is.
+    /// The monitor that the execution belongs to.
     pub monitor: Name,
-    /// When it was due.
+    /// When the execution was due.
     pub time_ms: u64,
-    /// The beginning of the time that it stands for.
+    /// The start of the period that the window represents.
     pub start_ms: u64,
-    /// Its end.
+    /// The end of that period.
     pub end_ms: u64,
     /// Where the requests are.
     pub source: Source,
-    /// The folder with the years of their labels.
+    /// The folder with the requests' labels, which has a subfolder per year.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
-    /// Which of the files it gets.
+    /// How the window's files are selected.
     pub selects: Selects,
-    /// The folder in a bucket for the manifests that list them.
+    /// The bucket folder for the manifests that list the files.
     #[serde(serialize_with = "api::spec::address::written")]
     pub manifests: String,
-    /// The metric that gets the number of its violations. Its other numbers differ from it only by their names.
+    /// The metric that receives the violation count. The execution's other metrics differ from it
+    /// only in name.
     pub metric: Metric,
 }
 
@@ -55,78 +57,79 @@ pub struct Window {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Source {
-    /// `s3://BUCKET/PREFIX`.
+    /// The root folder, as `s3://BUCKET/PREFIX`.
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
-    /// The folders below it that contain years, such as `ENDPOINT/VARIANT`.
+    /// The subfolders that contain per-year folders, such as `ENDPOINT/VARIANT`.
     #[serde(serialize_with = "api::spec::address::subfolder")]
     pub folders: BTreeSet<String>,
-    /// Whether the files are manifests, which batch transforms leave.
+    /// Whether the files are manifests written by batch transforms.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_batch: bool,
 }
 
-/// Which files a window has.
+/// How a window's files are selected.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Selects {
-    /// Those of the hours between its start and its end, and all labels since its start.
+    /// The files of the hours between the window's start and end, and all labels since its start.
     Hours,
-    /// Those that no earlier window had. With labels, this holds for the labels.
+    /// The files that no earlier window had. If there are labels, this applies to the label files.
     New {
         /// Where the last window has ended.
         cursor: Cursor,
         /// The folder in the store for the lists of files that were seen.
         #[serde(serialize_with = "api::spec::address::subfolder")]
         folder: String,
-        /// The request of a label is searched so far back.
+        /// How far back to search for the request that a label belongs to.
         labels_within_ms: u64,
     },
 }
 
-/// What earlier windows had.
+/// Tracks the files that earlier windows have covered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cursor {
-    /// When the last of them ended.
+    /// When the last window ended.
     pub time_ms: u64,
-    /// All files of the hours before this one.
+    /// All files from before this hour are covered.
     pub hour_ms: u64,
-    /// The key in the store of the list of later ones.
+    /// The store key of the list of later files that are also covered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<String>,
 }
 
-/// What a command needs from outside the leader.
+/// The input of [`GATHER_INPUTS`]: everything a command needs from outside the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Gather {
-    /// Its files.
+    /// The window whose files to find.
     pub window: Option<Window>,
-    /// The cluster's mark, if the window leaves out what other clusters have captured.
+    /// The cluster's marker, if the window excludes files captured by other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mark: Option<String>,
-    /// The user in whose name it calls its model.
+    /// The user on whose behalf the command calls its model.
     pub user: Option<String>,
-    /// The command also runs without that user's keys.
+    /// Whether the command can run without that user's keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub are_keys_optional: bool,
-    /// The addresses in `s3://` of its channels that select by no rule, by their names. They must exist.
+    /// The `s3://` URIs of the channels without a selection rule, keyed by channel name. They must
+    /// exist.
     #[serde(serialize_with = "api::spec::address::read")]
     pub channels: BTreeMap<String, String>,
-    /// Where it publishes its results.
+    /// Where the command publishes its results.
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
 }
 
-/// What is added to the command.
+/// The gathered inputs to add to the command.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Gathered {
-    /// The number of files that are new, or that belong to its hours.
+    /// Number of files in the window.
     pub files: u64,
-    /// The addresses of manifests, by the names of the channels.
+    /// The manifest URI and selection of each channel.
     pub channels: BTreeMap<String, (String, Selection)>,
-    /// What the window lacks.
+    /// Explains the missing data, if the window has too little to check.
     pub lacks: Option<String>,
     /// Where the next window begins.
     pub cursor: Option<Cursor>,
@@ -134,7 +137,7 @@ pub struct Gathered {
     pub secrets: BTreeMap<String, String>,
 }
 
-/// `yyyy/mm/dd/hh` in UTC.
+/// Returns the folder for a time, as `yyyy/mm/dd/hh` in UTC.
 pub fn hour_folder(time_ms: u64) -> String {
     let time = i64::try_from(time_ms).ok().and_then(|it| Timestamp::from_millisecond(it).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%Y/%m/%d/%H").to_string()

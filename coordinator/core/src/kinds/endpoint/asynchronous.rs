@@ -22,7 +22,7 @@ pub(super) fn check(serving: &Serving) -> Result<(), String> {
         return Err(format!("cannot write results to `{uri:.200}`: expected s3://BUCKET/PREFIX"));
     }
     let topics = &settings.topics;
-    topics.success.iter().chain(&topics.error).try_for_each(|topic| check_topic(topic))
+    topics.success.iter().chain(&topics.error).try_for_each(|topic| Ok(check_topic(topic)?))
 }
 
 /// Whether objects can be below an address.

@@ -1,15 +1,16 @@
-//! Checks how a variant is to serve.
+//! Validates the serving settings of an endpoint variant.
 
 use api::spec::serving::Capture;
 
 use super::record::VariantSpec;
 
-/// Most threads of a replica, and most requests in a batch.
+/// Upper limit for both threads per replica and requests per batch.
 const COUNT_MAX: u32 = 4_096;
-/// Most feature groups that a request is completed from.
+/// Maximum number of feature groups looked up for one request.
 const LOOKUPS_MAX: usize = 20;
 
-/// Checks the settings, and fills in what follows from the names. `endpoint`: its title.
+/// Validates a variant's serving settings and derives its capture folder from the endpoint and
+/// variant names.
 pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), String> {
     let (name, serving) = (&variant.name, &mut variant.serving);
     for (what, count) in [("threads", serving.threads), ("requests in a batch", serving.batch_max)]
@@ -18,8 +19,10 @@ pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), Str
             return Err(format!("variant {name} has {count} {what}: expected 1 to {COUNT_MAX}"));
         }
     }
+
     super::asynchronous::check(serving)?;
     serving.hosts.check()?;
+
     if serving.features.len() > LOOKUPS_MAX {
         let count = serving.features.len();
         return Err(format!(
@@ -31,6 +34,7 @@ pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), Str
             "an asynchronous endpoint cannot look features up: choose one of the two".into()
         );
     }
+
     if let Some(capture) = &mut serving.capture {
         capture.folder = format!("{endpoint}/{name}");
         check_capture(capture)?;
@@ -47,6 +51,7 @@ fn check_capture(Capture { uri, percent, input, output, .. }: &Capture) -> Resul
             "capture keeps neither requests nor answers: choose one of them, or both".into()
         );
     }
+
     match super::asynchronous::is_folder(uri) {
         true => Ok(()),
         false => Err(format!("cannot capture to `{uri:.200}`: expected s3://BUCKET/PREFIX")),

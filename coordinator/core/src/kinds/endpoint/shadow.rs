@@ -1,34 +1,37 @@
-//! The shadow variant gets copies of requests, and nobody gets its answers. `serve/gateway/src/shadow.rs` compares them.
+//! Shadow variants, which receive copies of requests but whose responses never reach the caller.
+//! `serve/gateway/src/shadow.rs` compares the responses.
 
 use api::ids::Name;
 
 use super::record::{Deployment, EndpointSpec, EndpointStatus, Role, Variant, VariantSpec};
 use crate::decision::Refusal;
 
-/// The name of the shadow of `cluster deploy`.
+/// The name of a shadow variant created by `cluster deploy`.
 const NAME: &str = "Shadow";
-/// The roles that an endpoint remembers.
+/// Maximum length of an endpoint's role history.
 const ROLES_MAX: usize = 40;
 
 impl EndpointStatus {
-    /// The shadow, and the share of the requests that it gets, from 0 to 1.
+    /// Returns the shadow variant and the fraction of requests copied to it, from 0 to 1.
     pub fn mirrored(&self) -> Option<(&Variant, f64)> {
         let (shadow, weights) =
             (self.shadow.as_ref()?, self.variants.iter().map(|it| it.spec.weight));
         Some((shadow, (shadow.spec.weight / weights.sum::<f64>()).min(1.0)))
     }
 
-    /// The configuration that a workload served at a time, and whether it was a shadow.
+    /// Returns the configuration that `workload` served at `time_ms`, and whether it was a shadow.
     pub fn role(&self, workload: &Name, time_ms: u64) -> (Option<&str>, bool) {
         let role = self.roles.iter().rfind(|it| it.workload == *workload && it.from_ms <= time_ms);
         role.map_or((None, false), |role| (role.config.as_deref(), role.is_shadow))
     }
 
-    /// Notes the roles that have changed. A workload that is changed in place keeps its role until that is complete.
+    /// Appends changed roles to the history. A workload that is updated in place keeps its role
+    /// until the update completes.
     pub(super) fn note_roles(&mut self, wanted: &Deployment) {
         let mut now: Vec<Role> = Vec::new();
         let present = (&self.variants, &self.shadow, &self.config);
         let next = self.change.iter().map(|it| (&it.variants, &it.shadow, &wanted.config));
+
         for (variants, shadow, config) in [present].into_iter().chain(next) {
             let all =
                 variants.iter().map(|it| (it, false)).chain(shadow.iter().map(|it| (it, true)));
@@ -39,13 +42,15 @@ impl EndpointStatus {
                 }
             }
         }
+
         now.retain(|it| self.role(&it.workload, u64::MAX) != (it.config.as_deref(), it.is_shadow));
         self.roles.extend(now);
         self.roles.drain(..self.roles.len().saturating_sub(ROLES_MAX));
     }
 }
 
-/// Checks that an endpoint can get or lose a shadow. Otherwise this would also complete a change, without its guards.
+/// Checks that a shadow can be added or removed now. Doing so during a rollout would complete that
+/// rollout without its guards.
 pub(super) fn check_settled(name: &Name, status: &EndpointStatus) -> Result<(), Refusal> {
     let why = match status.change {
         _ if status.variants.is_empty() => "serves no model yet: deploy one first",
@@ -55,7 +60,8 @@ pub(super) fn check_settled(name: &Name, status: &EndpointStatus) -> Result<(), 
     Err(Refusal::Conflict(format!("a shadow needs an endpoint that runs, and `{name}` {why}")))
 }
 
-/// Makes a shadow of what was just deployed as the first variant, and leaves all else as it was `before`.
+/// Turns the newly deployed first variant into the shadow, and restores the previous first variant
+/// and scaling.
 pub(super) fn split_off(
     spec: &mut EndpointSpec,
     before: &EndpointSpec,
@@ -73,6 +79,7 @@ pub(super) fn split_off(
             "a shadow is not scaled automatically: give it one number of replicas".into(),
         ));
     }
+
     spec.scaling.clone_from(&before.scaling);
     let (next, share) = (&mut spec.deployment, f64::from(percent) / 100.0);
     let mut shadow = std::mem::replace(&mut next.variants[0], status.variants[0].spec.clone());
@@ -81,17 +88,20 @@ pub(super) fn split_off(
     if !has_replicas {
         shadow.replicas = shadow.replicas.saturating_mul(percent).div_ceil(100).max(1);
     }
+
     next.shadow = Some(shadow);
     Ok(())
 }
 
-/// The error is a message for the user.
+/// Validates the deployment's shadow variant, if any. The error is a message for the user.
 pub(super) fn check(Deployment { shadow, variants, .. }: &Deployment) -> Result<(), String> {
     let Some(VariantSpec { name, weight, .. }) = shadow else { return Ok(()) };
+
     let mut all = variants.iter().chain(shadow);
     if let Some((name, what)) = all.find_map(|it| Some((&it.name, it.obstacle()?))) {
         return Err(format!("variant {name} {what}, so the endpoint cannot have a shadow"));
     }
+
     let total: f64 = variants.iter().map(|variant| variant.weight).sum();
     if *weight > total {
         return Err(format!(

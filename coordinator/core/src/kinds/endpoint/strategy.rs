@@ -1,4 +1,5 @@
-//! How the requests move to new variants that have replicas of their own, and what sends them back.
+//! Rollout strategies: how traffic shifts to new variants with their own replicas, and what
+//! triggers a rollback.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,7 +10,7 @@ use crate::kinds::alarm::{self, Alarm, AlarmRecord};
 use crate::kinds::view::View;
 use crate::text::quoted;
 
-/// As in SageMaker.
+/// Maximum number of alarms per rollout, as in SageMaker.
 const ALARMS_MAX: usize = 10;
 const BAKE_SECONDS_MAX: u64 = 7 * 86_400;
 
@@ -17,37 +18,37 @@ const BAKE_SECONDS_MAX: u64 = 7 * 86_400;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Strategy {
-    /// The share of each step.
+    /// How much traffic moves in each step.
     pub shift: Shift,
-    /// How long each step but the last one is watched.
+    /// How long each step except the last is monitored.
     pub bake_seconds: u64,
-    /// How long the last one is watched, before the old replicas end.
+    /// How long the last step is monitored before the old replicas are stopped.
     pub final_seconds: u64,
-    /// It fails unless it is complete within this time.
+    /// The rollout fails unless it completes within this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit_seconds: Option<u64>,
-    /// It fails if one of these alarms is raised.
+    /// The rollout fails if one of these alarms is raised.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alarms: Vec<String>,
-    /// It fails if the new replicas crash, or answer with more errors than the old ones.
+    /// Whether the rollout fails if the new replicas crash or return more errors than the old ones.
     pub watches_errors: bool,
-    /// The `DeploymentConfig` that it was made from.
+    /// The SageMaker `DeploymentConfig` that this strategy was built from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
-/// How the share of the new variants grows.
+/// How traffic moves to the new variants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Shift {
-    /// In one step.
+    /// All traffic moves in one step.
     #[default]
     AllAtOnce,
-    /// This much, and then the rest.
+    /// This share moves first, then the remainder.
     Canary(Size),
-    /// By this much in each step.
+    /// This share moves in each step.
     Linear(Size),
-    /// The same, and as many old replicas end after each step.
+    /// Like `Linear`, but the same share of old replicas is stopped after each step.
     Rolling(Size),
 }
 
@@ -55,17 +56,17 @@ pub enum Shift {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Size {
-    /// So many of a hundred.
+    /// A percentage of the requests.
     Percent(u32),
-    /// That of so many of the new replicas.
+    /// The share handled by this many of the new replicas.
     Replicas(u32),
 }
 
-/// A numerator and its denominator, so that numbers of replicas are exact.
+/// A `(numerator, denominator)` pair, which keeps replica counts exact.
 pub(super) type Fraction = (u64, u64);
 
 impl Strategy {
-    /// The share of the first step.
+    /// Returns the traffic share of the first step.
     fn stride(&self, replicas: u32) -> Fraction {
         match self.shift {
             Shift::AllAtOnce => (1, 1),
@@ -76,20 +77,21 @@ impl Strategy {
         }
     }
 
-    /// The number of steps to so many replicas.
+    /// Returns the number of steps in a rollout to `replicas` replicas.
     pub(super) fn steps(&self, replicas: u32) -> u32 {
         let (part, whole) = self.stride(replicas);
         let steps = whole.div_ceil(part.max(1)) as u32;
         if matches!(self.shift, Shift::Canary(_)) { steps.min(2) } else { steps }
     }
 
-    /// The share after so many steps.
+    /// Returns the new variants' traffic share after `step` steps.
     pub(super) fn share(&self, step: u32, replicas: u32) -> Fraction {
         let (part, whole) = self.stride(replicas);
         (if step >= self.steps(replicas) { whole } else { part * u64::from(step) }, whole)
     }
 
-    /// `variants`: the old and the new ones. `replicas`: of the largest new one. The error is a message for the user.
+    /// Validates the strategy for the old and new `variants`. `replicas` is the size of the largest
+    /// new variant. The error is a message for the user.
     pub(super) fn check<'a>(
         &self,
         mut variants: impl Iterator<Item = &'a VariantSpec>,
@@ -99,6 +101,7 @@ impl Strategy {
         if let Some((name, what)) = variants.find_map(|it| Some((&it.name, it.obstacle()?))) {
             return Err(format!("variant {name} {what}, so its requests cannot move step by step"));
         }
+
         let (part, whole) = self.stride(replicas);
         let most = whole - u64::from(matches!(self.shift, Shift::Canary(_)));
         if !(1..=most).contains(&part) {
@@ -107,6 +110,7 @@ impl Strategy {
                 "the first step would be {part} {unit}: expected more than none, at most all, and less than all for a canary"
             ));
         }
+
         if self.bake_seconds.max(self.final_seconds) > BAKE_SECONDS_MAX {
             return Err("a step can bake for at most 7 days".into());
         }
@@ -116,6 +120,7 @@ impl Strategy {
                 "the steps bake for {baking} s, but the time limit is {limit} s: raise it"
             ));
         }
+
         if self.alarms.len() > ALARMS_MAX {
             return Err(format!(
                 "found {} alarms, expected at most {ALARMS_MAX}",
@@ -135,18 +140,19 @@ impl Strategy {
             };
             return Err(format!("alarm {} {why}", quoted(title)));
         }
+
         Ok(())
     }
 }
 
-/// An alarm that works.
+/// Returns the alarm with this title, unless it has ended.
 pub(super) fn watched(title: &str, view: &View<'_>) -> Option<AlarmRecord> {
     let found = view.get::<AlarmRecord>(Alarm::NAME, alarm::name_of(title).as_str());
     found.filter(|found| found.status.ended_ms.is_none())
 }
 
 impl VariantSpec {
-    /// Why it cannot have a second set of replicas beside it.
+    /// Returns why a second set of replicas cannot run alongside this variant, or `None` if it can.
     pub(super) fn obstacle(&self) -> Option<&'static str> {
         let serverless = self.serving.serverless.as_ref().map(|_| "is serverless");
         serverless.or(self.serving.asynchronous.as_ref().map(|_| "is asynchronous"))
@@ -165,6 +171,7 @@ mod tests {
                     let strategy = Strategy { shift, ..Strategy::default() };
                     let steps = 0..=strategy.steps(replicas);
                     let shares: Vec<_> = steps.map(|step| strategy.share(step, replicas)).collect();
+
                     assert!(shares.windows(2).all(|pair| pair[0].0 < pair[1].0), "{shift:?}");
                     assert!(matches!(shares[..], [(0, _), .., (part, whole)] if part == whole));
                 }

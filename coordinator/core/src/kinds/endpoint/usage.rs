@@ -1,4 +1,4 @@
-//! What the requests of a variant have cost.
+//! The usage and per-request cost of an endpoint variant.
 
 use std::fmt;
 
@@ -7,30 +7,32 @@ use api::records::JobStatus;
 use api::shown::{amount, metric};
 use serde::Serialize;
 
-/// The totals of a workload of replicas, up to the last write of its record. Starting and idling count, too.
+/// Totals for a variant's replicas as of the last write of their workload record, including startup
+/// and idle time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Usage {
-    /// The requests that its replicas have reported.
+    /// The number of requests reported by the replicas.
     pub requests: u64,
-    /// The time for which they had slots.
+    /// The total time that the replicas held slots.
     pub replica_seconds: f64,
-    /// The part of it on workers without prices.
+    /// The part of `replica_seconds` spent on workers without prices.
     pub unpriced_replica_seconds: f64,
-    /// The price of the rest; absent: no price is known.
+    /// The cost of the priced time. `None` if no price is known.
     pub paid: Option<f64>,
-    /// Absent: there was no request.
+    /// `None` if there were no requests.
     pub replica_seconds_per_request: Option<f64>,
-    /// Absent: there was no request, or no price is known.
+    /// `None` if there were no requests or no price is known.
     pub paid_per_request: Option<f64>,
 }
 
 impl Usage {
-    /// Those of the workload with this status.
+    /// Computes the usage from a workload's status.
     pub fn of(status: &JobStatus) -> Self {
         let (total, requests) = (status.cost.total(), status.requests.unwrap_or(0));
         let replica_seconds = total.rank_ms as f64 / 1e3;
         let paid = (total.priced_ms > 0).then_some(total.paid);
         let each = |all: f64| (requests > 0).then(|| all / requests as f64);
+
         Self {
             requests,
             replica_seconds,
@@ -42,7 +44,8 @@ impl Usage {
     }
 }
 
-/// "40 requests in 12.0 replica-seconds, 0.3 for each; paid 0.02, 0.50 for 1,000 requests".
+/// Formats as "40 requests in 12.0 replica-seconds, 0.3 for each; paid 0.02, 0.50 for 1,000
+/// requests".
 impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -54,11 +57,13 @@ impl fmt::Display for Usage {
         if let Some(each) = self.replica_seconds_per_request {
             write!(f, ", {} for each", metric(each))?;
         }
+
         let Some(paid) = self.paid else { return Ok(()) };
         write!(f, "; paid {}", amount(paid))?;
         if let Some(each) = self.paid_per_request {
             write!(f, ", {} for 1,000 requests", amount(each * 1e3))?;
         }
+
         match self.unpriced_replica_seconds {
             0.0 => Ok(()),
             seconds => write!(f, ", without {seconds:.1} replica-seconds that have no price"),

@@ -1,79 +1,81 @@
-//! What clients ask of the feature store, and its answers.
+//! The request and response types of the feature store.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-/// Largest request as JSON. It fits into one message between coordinators.
+/// Maximum JSON size of a request, chosen to fit in one message between coordinators.
 pub const WRITES_BYTES_MAX: usize = 3 << 20;
-/// Most ids in one read, and in one page of a list.
+/// Maximum number of ids in one read or one list page.
 pub const READ_IDS_MAX: usize = 1_000;
 
-/// The values of a record, by the names of its features.
+/// A record's values, keyed by feature name.
 pub type Values = Map<String, Value>;
 
 /// A request for one group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Request {
-    /// The answer is [`Written`].
+    /// Writes records. The response is a [`WriteSummary`].
     Write(Writes),
-    /// The answer has a [`Found`] or `null` for each id.
+    /// Reads records. The response has an [`OnlineRecord`] or `null` for each id.
     Read {
-        /// The values of the identifier.
+        /// The ids of the records to read.
         ids: Vec<String>,
-        /// Empty: all.
+        /// The features to return. Empty means all.
         features: Vec<String>,
     },
-    /// The answer is [`Ids`].
+    /// Lists record ids. The response is an [`IdPage`].
     List {
-        /// Of the page before.
+        /// The cursor returned with the previous page.
         cursor: Option<String>,
-        /// About so many.
+        /// The approximate page size.
         limit: usize,
-        /// Whether records count that were deleted softly.
+        /// Whether to include soft-deleted records.
         with_deleted: bool,
     },
-    /// Writes the offline store's files now. The answer is [`Flushed`].
+    /// Writes the offline store's files now. The response is a [`FlushProgress`].
     Flush {
-        /// Of the answer before. Absent: all that was acknowledged until now.
+        /// The position from the previous response. `None` flushes everything acknowledged so far.
         through: Option<u64>,
     },
-    /// The answer is a [`Backlog`].
+    /// Reports unflushed rows. The response is an [`OfflineBacklog`].
     Backlog,
 }
 
-/// Changes that are made together or not at all: first `put`, then `update`, then `delete`.
+/// Changes that are applied atomically: first `put`, then `update`, then `delete`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Writes {
-    /// Whole records, as [`Values`] that only the leader parses. Numbers can be given as text.
+    /// Whole records, as [`FeatureValues`] that only the leader parses. Numbers may be given as
+    /// strings.
     pub put: Vec<Box<RawValue>>,
-    /// Identifiers with the features that change. `null` removes a value.
+    /// Partial records: an identifier plus the changed features. `null` removes a value.
     pub update: Vec<Values>,
-    /// Records that end.
+    /// The records to delete.
     pub delete: Vec<Deletion>,
-    /// Absent: all stores of the group.
+    /// The only store to write to. `None` writes to all of the group's stores.
     pub only: Option<Target>,
-    /// In place of the group's time to live.
+    /// Overrides the group's time to live.
     pub ttl_seconds: Option<u64>,
-    /// A request with the key and the content of an earlier one is only answered again.
+    /// An idempotency key. Repeating a request with the same key and content only repeats the
+    /// response.
     pub key: Option<String>,
     /// The number of the first record in the user's table, for messages.
     pub first_row: Option<u64>,
-    /// Only check the values.
+    /// Whether to validate the values without writing them.
     pub check_only: bool,
 }
 
-/// The end of a record.
+/// A request to delete one record.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Deletion {
-    /// The value of its identifier.
+    /// The record's id.
     pub id: String,
-    /// It must be later than the record's.
+    /// The deletion's event time, which must be later than the record's.
     pub event_time: String,
-    /// The online store forgets the id, so that an older event can bring it back.
+    /// Whether the online store forgets the id entirely, so that an older event can bring it back.
     #[serde(default)]
     pub hard: bool,
 }
@@ -88,12 +90,12 @@ pub enum Target {
     Offline,
 }
 
-/// What was written.
+/// The response to a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The number of records in the request.
     pub records: u64,
-    /// How many of them the online store has not taken, because it has a newer event.
+    /// How many records the online store skipped because it has a newer event.
     pub historic: u64,
 }
 
@@ -102,31 +104,32 @@ pub struct Written {
 pub struct Found {
     /// Features without a value are left out.
     pub values: Values,
-    /// When it leaves the online store.
+    /// When the record expires from the online store.
     pub expires_ms: Option<i64>,
 }
 
 /// A page of the ids in the online store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ids {
-    /// There can be none, although more pages follow.
+    /// The ids on this page. May be empty even if more pages follow.
     pub ids: Vec<String>,
-    /// Absent: this is the last page.
+    /// The cursor for the next page. `None` on the last page.
     pub cursor: Option<String>,
 }
 
-/// How far a flush has come.
+/// The response to a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flushed {
-    /// It takes longer than a request may: ask again with this. Absent: the files are written.
+    /// Set if the flush outlasts one request: repeat the request with this value. `None` once the
+    /// files are written.
     pub through: Option<u64>,
 }
 
-/// What is not in the offline store's files yet.
+/// The rows not yet written to the offline store's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backlog {
     /// The number of rows.
     pub rows: u64,
-    /// Why they cannot be written.
+    /// Why the rows cannot be written.
     pub problem: Option<String>,
 }

@@ -1,4 +1,6 @@
-//! What a labeling job asks of people, and the commands that do it.
+//! The specification of a labeling job, and the commands built from it.
+
+mod error;
 
 use std::collections::BTreeSet;
 
@@ -9,51 +11,53 @@ use api::spec::command::CommandSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::error::LabelingSpecError;
 use crate::text::quoted;
 
-/// Most classes. The editor shows all of them at once.
+/// Maximum number of classes. The editor shows all of them at once.
 const CLASSES_MAX: usize = 200;
 /// Longest name of a class or of the attribute.
 const NAME_BYTES_MAX: usize = 256;
-/// Longest instructions. They and the classes must fit into one environment variable.
+/// Maximum size of the instructions, which must fit in one environment variable together with the
+/// classes.
 const INSTRUCTIONS_BYTES_MAX: usize = 8 << 10;
-/// Most people for one item, as in SageMaker.
+/// Maximum number of labelers per item, as in SageMaker.
 const PEOPLE_MAX: u32 = 9;
-/// How often the editor starts again after a crash.
+/// How many times the editor is restarted after a crash.
 const CRASHES_MAX: u32 = 2;
-/// The accuracy that the labels of a model must have, unless the user names one.
+/// The default accuracy required of a model's labels.
 pub const ACCURACY: f64 = 0.95;
 
-/// What people do with an item.
+/// The task that labelers perform on each item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TaskType {
-    /// They choose one class for a text.
+    /// Choose one class for a text.
     TextClasses,
-    /// They mark parts of a text.
+    /// Mark spans in a text.
     TextSpans,
-    /// They choose one class for an image.
+    /// Choose one class for an image.
     #[default]
     ImageClasses,
-    /// They draw boxes on an image.
+    /// Draw boxes on an image.
     ImageBoxes,
-    /// They choose one class for a video.
+    /// Choose one class for a video.
     VideoClasses,
 }
 
-/// A labeling job.
+/// The specification of a labeling job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LabelingSpec {
-    /// What people do.
+    /// The task that labelers perform.
     pub task: TaskType,
-    /// The address of a manifest or a folder.
+    /// The URI of the input manifest or folder.
     #[serde(serialize_with = "api::spec::address::read")]
     pub data: String,
-    /// The address of the folder in which a folder with the job's name gets the results.
+    /// The URI of the output folder. Results go to a subfolder named after the job.
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
-    /// The names of the classes. A label has the index of one.
+    /// The class names. A label is an index into this list.
     pub classes: Vec<String>,
     /// The key of the label in each line of the output.
     pub attribute: String,
@@ -62,33 +66,34 @@ pub struct LabelingSpec {
     pub instructions: String,
     /// Number of people who label each item.
     pub people: u32,
-    /// The accuracy at which a model may label items; absent: no active learning.
+    /// The accuracy at which a model may label items. `None` disables active learning.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accuracy: Option<f64>,
-    /// It ends when people have labelled so many items.
+    /// The job ends once people have labelled this many items.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub human_max: Option<u64>,
-    /// It ends when this percentage of the items is labelled.
+    /// The job ends once this percentage of the items is labelled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub percent_max: Option<u64>,
-    /// What the editor needs.
+    /// The resources for the editor.
     pub resources: TaskResources,
-    /// The request `CreateLabelingJob` that has created it.
+    /// The `CreateLabelingJob` request that created the job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
 impl LabelingSpec {
-    /// Refuses what cannot work, whatever the data are.
+    /// Validates everything that does not depend on the data.
     ///
     /// # Errors
-    /// Says what was found and expected.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns a message with the invalid value and what was expected.
+    pub fn check(&self) -> Result<(), LabelingSpecError> {
         let Self { task, classes, attribute, people, .. } = self;
         let is_address = |uri: &str| uri.starts_with("file:///") || is_object(uri);
         if let Some(uri) = [&self.data, &self.output].into_iter().find(|uri| !is_address(uri)) {
-            return Err(format!("found {}, expected `file:///…` or `s3://…`", quoted(uri)));
+            return Err(LabelingSpecError::InvalidUri { uri: quoted(uri) });
         }
+
         let has_regions = matches!(task, TaskType::TextSpans | TaskType::ImageBoxes);
         let length = self.instructions.len();
         for (what, found, least, most) in [
@@ -97,73 +102,79 @@ impl LabelingSpec {
             ("bytes of instructions", length, 0, INSTRUCTIONS_BYTES_MAX),
         ] {
             if !(least..=most).contains(&found) {
-                return Err(format!("the number of {what} is {found}, expected {least} to {most}"));
+                return Err(LabelingSpecError::CountOutOfRange {
+                    quantity: what,
+                    count: found,
+                    min: least,
+                    max: most,
+                });
             }
         }
+
         let is_unfit = |name: &&String| {
             name.trim().is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control)
         };
         if let Some(name) = classes.iter().chain([attribute]).find(is_unfit) {
             let name = quoted(name);
-            return Err(format!(
-                "found the name {name}, expected 1 to {NAME_BYTES_MAX} bytes in one line"
-            ));
+            return Err(LabelingSpecError::InvalidName { name });
         }
+
         let mut seen = BTreeSet::new();
         if let Some(name) = classes.iter().find(|name| !seen.insert(name.trim())) {
-            return Err(format!("found the class {} twice", quoted(name)));
+            return Err(LabelingSpecError::DuplicateClass { name: quoted(name) });
         }
+
         if attribute == "source" || attribute.ends_with("-ref") || attribute.ends_with("-metadata")
         {
             let name = quoted(attribute);
-            return Err(format!(
-                "the attribute is {name}, but manifests reserve `source` and the endings `-ref` and `-metadata`"
-            ));
+            return Err(LabelingSpecError::ReservedAttribute { name });
         }
+
         if let Some(accuracy) = self.accuracy {
             if !matches!(task, TaskType::TextClasses | TaskType::ImageClasses) {
-                return Err("active learning works only for classes of texts and images".into());
+                return Err(LabelingSpecError::ActiveLearningUnsupported);
             } else if !(0.5..1.0).contains(&accuracy) {
-                return Err(format!(
-                    "the accuracy is {accuracy}, expected at least 0.5 and less than 1"
-                ));
+                return Err(LabelingSpecError::AccuracyOutOfRange { accuracy });
             }
         }
-        self.resources.validate().map_err(|error| error.to_string())
+
+        Ok(self.resources.validate()?)
     }
 
-    /// The address of the results of the job with this name.
+    /// Returns the URI of the results folder for the job with this name.
     pub fn folder(&self, name: &Name) -> String {
         format!("{}/{}", self.output.trim_end_matches('/'), self.title(name))
     }
 
-    /// The address of its output manifest.
+    /// Returns the URI of the output manifest.
     pub fn manifest(&self, name: &Name) -> String {
         format!("{}/manifests/output/output.manifest", self.folder(name))
     }
 
-    /// Its name as the user has written it. Those of SageMaker can have capitals.
+    /// Returns the job name as the user wrote it. SageMaker names may contain capitals.
     pub fn title<'a>(&'a self, name: &'a Name) -> &'a str {
         let given = self.request.as_ref().and_then(|it| it["LabelingJobName"].as_str());
         given.filter(|it| it.eq_ignore_ascii_case(name.as_str())).unwrap_or(name.as_str())
     }
 
-    /// The command that runs the editor, or the one before it. That one needs no packages, so it finds mistakes in the
-    /// data at once.
+    /// Builds the editor command, or the data check that precedes it. The check needs no packages,
+    /// so it finds data errors quickly.
     pub(super) fn command(&self, name: &Name, is_editor: bool) -> CommandSpec {
         let job = json!({
             "name": self.title(name), "kind": self.task, "classes": self.classes, "attribute": self.attribute,
             "people": self.people, "instructions": self.instructions, "accuracy": self.accuracy,
             "data": self.data, "human_max": self.human_max, "percent_max": self.percent_max,
         });
+
         let output = |(folder, when): (&str, When)| Output {
             folder: format!("{SAVED_OUTPUT}/{folder}"),
             uri: format!("{}/{folder}", self.folder(name)),
             form: Form::Objects,
             when,
         };
-        // Nobody should train on a manifest that still grows.
+        // Manifests are published at the end, so that nobody trains on an incomplete one.
         let outputs = [("manifests", When::AtEnd), ("annotations", When::Continuously)];
+
         let module = match (is_editor, self.accuracy) {
             (false, _) => "labeling.check",
             (true, None) => "labeling.editor",

@@ -1,4 +1,5 @@
-//! Which version a request means, and what the request makes of it.
+//! Admission for model records: decides which version a request refers to, and applies the request
+//! to it.
 
 use api::ids::Name;
 use api::records::{Desired, KIND_MODEL};
@@ -13,15 +14,16 @@ use crate::kinds::model_group::{self, ALIASES_MAX};
 use crate::kinds::{RecordOf, View};
 use crate::names;
 
-/// The latest decisions that a version keeps.
+/// How many recent reviews a version keeps.
 const REVIEWS_MAX: usize = 100;
-/// Longest reason of one. SageMaker has the same limit.
+/// Maximum length of a review's reason, as in SageMaker.
 const REASON_CHARS_MAX: usize = 1_024;
 
 pub(super) fn id(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Result<String, Refusal> {
     if let Some(version) = spec.edit.as_ref().and_then(|edit| edit.version.as_ref()) {
         return Ok(names::find(view.records(), KIND_MODEL, version)?.id);
     }
+
     let versions = || {
         let mut all = view.list::<RecordOf<Model>>(KIND_MODEL, &format!("{name}:"));
         all.retain(|known| known.desired != Desired::Deleted);
@@ -33,7 +35,7 @@ pub(super) fn id(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Result<Strin
         }
         _ if spec.is_registered => registered_already(name, spec, view),
         None if spec.job.is_some() => None,
-        // Each run of a pipeline asks again.
+        // Every pipeline run repeats the request, so reuse an identical version.
         None if let Some(models) = &spec.combines => {
             let (asked, newest) =
                 (models.resolved(view)?, find(view.records(), name.as_str()).ok());
@@ -50,16 +52,20 @@ pub(super) fn id(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Result<Strin
         }
         Some(source) => repeated(name, source, of_sagemaker(&versions()))?,
     };
+
     Ok(known.unwrap_or_else(|| names::next_version(view.records(), name).to_string()))
 }
 
-/// The newest version of a group, if a step asks for just that again.
+/// Returns the id of the group's newest version if a pipeline step is registering exactly that
+/// version again.
 fn registered_already(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Option<String> {
     let edit = spec.edit.as_ref().filter(|edit| edit.is_automatic)?;
     let original = find(view.records(), spec.from.as_ref()?).ok()?;
     let newest = find(view.records(), name.as_str()).ok()?;
+
     let mut asked = About { metrics: original.spec.about.metrics, ..About::default() };
     asked.change(edit).ok()?;
+
     let About { description, metrics, metadata, .. } = newest.spec.about;
     let is_same = newest.spec.is_registered
         && newest.spec.from == Some(original.id)
@@ -71,7 +77,8 @@ fn taken(name: &Name) -> Refusal {
     Refusal::Exists(format!("model `{name}` already exists: choose another name"))
 }
 
-/// The version that a source means, unless it needs a new one. `present`: the one that SageMaker's API shows.
+/// Returns the existing version for `source`, or `None` if a new one is needed. `current` is the
+/// version that SageMaker's API shows.
 fn repeated(
     name: &Name,
     source: &Source,
@@ -106,9 +113,11 @@ pub(super) fn admit(
             }
         }
     }
+
     if let Some(source) = model.spec.source.as_mut().filter(|source| source.created_ms == 0) {
         source.created_ms = view.now.0;
     }
+
     let Some(edit) = edit else { return Ok(()) };
     let group = model_group::read(view.records(), model.name.as_str())?;
     if group.is_none() && !model.spec.is_unversioned {
@@ -118,6 +127,7 @@ pub(super) fn admit(
             checked => checked?,
         };
     }
+
     let aliases = group.map(|group| group.status.aliases).unwrap_or_default();
     let version = super::id(model).version;
     let moves_alias = edit.aliases.keys().any(|alias| aliases.get(alias).copied() != version);
@@ -129,17 +139,20 @@ pub(super) fn admit(
             obstacle(model)
         )));
     }
+
     let added = edit.aliases.iter().filter(|(it, is_set)| **is_set && !aliases.contains_key(*it));
     let added: Vec<&String> = added.map(|(alias, _)| alias).collect();
     let checked = match aliases.len() + added.len() {
-        ..=ALIASES_MAX => added.into_iter().try_for_each(|it| model_group::check_alias(it)),
+        ..=ALIASES_MAX => added.into_iter().try_for_each(|it| Ok(model_group::check_alias(it)?)),
         all => Err(format!("its group would have {all} aliases, expected at most {ALIASES_MAX}")),
     };
+
     let changed = checked.and_then(|()| change(model, &edit, view));
     changed.map_err(|problem| Refusal::Invalid(format!("model `{}`: {problem}", model.id)))
 }
 
-/// Checks where the files of a new version come from. Those of another version are shared, not copied.
+/// Validates where a new version's files come from. Files from another version are shared, not
+/// copied.
 fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusal> {
     let (name, spec) = (&model.name, &mut model.spec);
     if let (Some(models), None, None, None) =
@@ -148,6 +161,7 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
         spec.combines = Some(models.resolved(view)?);
         return Ok(());
     }
+
     let Some(from) = &spec.from else {
         return match (&spec.files, &spec.source) {
             (None, None) if spec.is_registered => Ok(()),
@@ -157,6 +171,7 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
             }
         };
     };
+
     let original = find(view.records(), from)?;
     let refuse = |why: &str| {
         Err(Refusal::Invalid(format!("model `{}` cannot be registered: {why}", original.id)))
@@ -167,18 +182,22 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
         State::Failed(why) => return refuse(why),
         State::Ready(files) => files,
     };
+
     if spec.source.is_some() {
         check_approved(view.records(), &original)?;
     }
-    // SageMaker's `CreateModel` can give their program more variables.
+    // The request may carry its own `files`, because SageMaker's `CreateModel` can add environment
+    // variables to the program.
     if spec.files.get_or_insert_with(|| files.clone()).fact.key != files.fact.key {
         return refuse("the request names other files");
     }
+
     (spec.from, spec.job) = (Some(original.id.clone()), original.spec.job.clone());
     for (name, value) in &original.spec.about.metrics {
         spec.about.metrics.entry(name.clone()).or_insert(*value);
     }
-    // Nothing else says which library has trained it.
+
+    // This tag is the only record of which library trained the model.
     let is_copy = spec.source.is_none() && files.fact.program.is_some();
     if let Some(algorithm) = original.tags.get("algorithm").filter(|_| is_copy) {
         model.tags.entry("algorithm".into()).or_insert_with(|| algorithm.clone());
@@ -189,6 +208,7 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
 fn change(model: &mut RecordOf<Model>, edit: &Edit, view: &View<'_>) -> Result<(), String> {
     model.spec.about.change(edit)?;
     model.status.updated_ms = view.now.0;
+
     let is_new = |asked: &Approval| !edit.is_automatic || *asked != approval(model);
     let Some(approval) = edit.approval.filter(is_new) else { return Ok(()) };
     let chars = edit.reason.chars().count();
@@ -197,10 +217,11 @@ fn change(model: &mut RecordOf<Model>, edit: &Edit, view: &View<'_>) -> Result<(
             "the reason has {chars} characters, expected at most {REASON_CHARS_MAX}"
         ));
     }
+
     let (user, reason) = (view.user.clone(), edit.reason.clone());
     let review = Review { approval, user, time_ms: view.now.0, reason };
     let reviews = &mut model.status.reviews;
-    // A repeated request is no new decision.
+    // A repeated request does not add a review.
     if reviews.last().is_none_or(|last| Review { time_ms: last.time_ms, ..review.clone() } != *last)
     {
         reviews.push(review);

@@ -1,4 +1,7 @@
-//! A model whose containers are copies of other versions, as `cluster combine` and the step `combine` make it.
+//! Multi-container models whose containers are copies of other model versions, as created by
+//! `cluster combine` and the `combine` pipeline step.
+
+mod error;
 
 use api::ids::Name;
 use api::protocol::events::ModelFact;
@@ -6,13 +9,14 @@ use api::records::{Desired, KIND_MODEL};
 use api::spec::model::{CONTAINERS_MAX, Chain, Member};
 use serde::{Deserialize, Serialize};
 
+pub use self::error::CombinationError;
 use super::{Files, Imported, Model, State, find, flat, name_in, state};
 use crate::decision::{Refusal, Weight};
 use crate::kinds::task::TaskType;
 use crate::kinds::{Plan, RecordOf, View};
 use crate::text::quoted;
 
-/// Copies the files of the containers.
+/// The task that copies the containers' files.
 pub static COMBINE: TaskType<Combine, ModelFact> = TaskType::new("combine models", Weight::Heavy);
 const TASK: &str = "combine";
 
@@ -20,57 +24,59 @@ const TASK: &str = "combine";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Combination {
-    /// `MODEL` or `CONTAINER=MODEL`, in their order. The record has the versions that these meant when it was created.
+    /// The containers in order, each as `MODEL` or `CONTAINER=MODEL`. The stored record pins the
+    /// versions that these resolved to at creation.
     pub models: Vec<String>,
     /// See [`Chain`].
     #[serde(default)]
     pub is_direct: bool,
 }
 
-/// The input of [`COMBINE`].
+/// The input of [`COMBINE_TASK`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Combine {
     /// The name of the new model.
     pub name: Name,
-    /// Its folder in the store.
+    /// The new model's folder in the store.
     pub key: String,
-    /// Its containers, still with the files of their originals.
+    /// The containers, still pointing at the original models' files.
     pub chain: Chain,
 }
 
 impl Combination {
-    /// The name of each container, with its model.
+    /// Returns each container's name and model reference.
     ///
     /// # Errors
-    /// If there are too few or too many, or two have the same name.
-    pub fn containers(&self) -> Result<Vec<(Name, &str)>, String> {
+    /// Fails if there are too few or too many containers, or two have the same name.
+    pub fn containers(&self) -> Result<Vec<(Name, &str)>, CombinationError> {
         let (count, mut all) = (self.models.len(), Vec::<(Name, &str)>::new());
         if !(2..=CONTAINERS_MAX).contains(&count) {
-            return Err(format!(
-                "found {count} models, expected at least 2 and at most {CONTAINERS_MAX}"
-            ));
+            return Err(CombinationError::ModelCount { count });
         }
+
         for text in &self.models {
             let (name, model) = text.split_once('=').unwrap_or((text, text));
-            let name = name_in(name).map_err(|error| format!("{}: {error}", quoted(text)))?;
+            let name = name_in(name).map_err(|error| CombinationError::InvalidName {
+                entry: quoted(text),
+                source: error,
+            })?;
             if all.iter().any(|(other, _)| *other == name) {
-                return Err(format!(
-                    "two containers have the name `{name}`: give one its own name, as in second={model}"
-                ));
+                return Err(CombinationError::DuplicateName { name, model: model.to_owned() });
             }
             all.push((name, model));
         }
         Ok(all)
     }
 
-    /// The same with the versions that its names mean now.
+    /// Returns a copy in which each model reference is pinned to its current version.
     pub(super) fn resolved(&self, view: &View<'_>) -> Result<Self, Refusal> {
         let exact = |(name, model)| Ok(format!("{name}={}", find(view.records(), model)?.id));
-        let all = self.containers().map_err(Refusal::Invalid)?.into_iter();
+        let all =
+            self.containers().map_err(|error| Refusal::Invalid(error.to_string()))?.into_iter();
         Ok(Self { models: all.map(exact).collect::<Result<_, Refusal>>()?, ..*self })
     }
 
-    /// `None`: one of the models is still being imported.
+    /// Builds the container chain. Returns `None` while one of the models is still being imported.
     fn chain(&self, view: &View<'_>) -> Result<Option<Chain>, String> {
         let mut chain = Chain { is_direct: self.is_direct, containers: Vec::new() };
         for (name, id) in self.containers()? {
@@ -86,10 +92,12 @@ impl Combination {
         Ok(Some(chain))
     }
 
-    /// Makes the files of `model` in the folder `key`. `None`: they are not there yet.
+    /// Builds the combined model's files in the store folder `key`. Returns `None` until that has
+    /// finished.
     pub(super) fn import(
         &self,
-        (name, key): (&Name, String),
+        name: &Name,
+        key: String,
         view: &View<'_>,
         plan: &mut Plan,
     ) -> Option<Result<Imported, String>> {
@@ -99,6 +107,7 @@ impl Combination {
                 files: Files { algorithm: String::new(), fact },
             }));
         }
+
         match self.chain(view).transpose()? {
             Ok(chain) => {
                 plan.tasks.push(COMBINE.task(TASK, &Combine { name: name.clone(), key, chain }))
@@ -109,11 +118,11 @@ impl Combination {
     }
 }
 
-/// The container that a version becomes, still with the files of that version.
+/// Turns a model version into a container that still points at that version's files.
 ///
 /// # Errors
-/// Why it cannot be one.
-pub fn member(name: &Name, model: api::records::ModelRecord) -> Result<Member, String> {
+/// Returns the reason why the version cannot be a container.
+pub fn member(name: &Name, model: api::records::ModelRecord) -> Result<Member, CombinationError> {
     let id = model.id().to_string();
     let why = match &model.fact {
         ModelFact { chain: Some(_), .. } => "it has several itself; name their models",
@@ -122,5 +131,5 @@ pub fn member(name: &Name, model: api::records::ModelRecord) -> Result<Member, S
         }
         _ => return Ok(Member { name: name.to_string(), from: Some(id), fact: model.fact }),
     };
-    Err(format!("model `{id}` cannot be a container: {why}"))
+    Err(CombinationError::UnsupportedModel { id, reason: why })
 }

@@ -1,4 +1,5 @@
-//! What the registry knows about a version besides its files, and how users change that.
+//! The registry's metadata for a model version (description, reviews, serving history), and the
+//! edits that change it.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +13,33 @@ use super::{ModelSpec, Source};
 use crate::kinds::model_group::ModelGroupSpec;
 use crate::text::quoted;
 
-/// Largest [`About`] as JSON.
+/// Maximum JSON size of a [`ModelAnnotations`].
 const ABOUT_BYTES_MAX: usize = 256 << 10;
 
-/// What users say about a version.
+/// User-provided information about a model version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct About {
-    /// Any text.
+    /// A free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// They add to the metrics of its training, or replace them.
+    /// Metrics that extend or override the training metrics.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, f64>,
-    /// Any key = value pairs.
+    /// User-defined key-value pairs.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
-    /// Its stage in MLflow, such as `Production`. It has no effect on deployments.
+    /// The MLflow stage, such as `Production`. It has no effect on deployments.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stage: String,
-    /// Where its files were when it was registered.
+    /// Where the files were when the version was registered.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
-    /// The id of the run that has made it.
+    /// The id of the run that produced the version.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub run: String,
-    /// What one front must remember and no other one reads.
+    /// Frontend-specific data that other frontends ignore.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Value>,
 }
@@ -47,90 +48,92 @@ pub struct About {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Approval {
-    /// Unless its group requires approval.
+    /// Usable unless the version's group requires approval.
     #[default]
     Pending,
-    /// Yes.
+    /// Approved for use.
     Approved,
-    /// No.
+    /// Must not be used.
     Rejected,
 }
 
 api::displayed_as_written!(Approval);
 
-/// A decision about a version.
+/// One approval decision about a version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Review {
-    /// What was decided.
+    /// The outcome of the review.
     pub approval: Approval,
-    /// Who has sent the request. The leader fills this in.
+    /// The reviewer, set by the leader.
     pub user: String,
-    /// When.
+    /// When the decision was made.
     pub time_ms: u64,
-    /// Why.
+    /// The reviewer's reason.
     pub reason: String,
 }
 
-/// A time in which an endpoint has served a version.
+/// A period during which an endpoint served a version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
     /// The endpoint.
     pub endpoint: Name,
-    /// When the change to the version was complete.
+    /// When the rollout of the version completed.
     pub from_ms: u64,
-    /// Absent: it still serves.
+    /// When the period ended. `None` if the endpoint still serves the version.
     pub until_ms: Option<u64>,
 }
 
-/// A change of a version. What it does not name stays, so its sender need not have read the record. The name of the
-/// version gets a group, if it has none.
+/// A partial update to a model version. Omitted fields are unchanged, so the sender need not read
+/// the record first. Applying an edit creates the model's group if it has none.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Edit {
-    /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. Absent: the version that the same request creates.
+    /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. `None` means the version that the same request
+    /// creates.
     pub version: Option<String>,
-    /// A new decision.
+    /// A new approval decision.
     pub approval: Option<Approval>,
-    /// Its reason.
+    /// The reason for that decision.
     pub reason: String,
-    /// See [`About`].
+    /// The new description.
     pub description: Option<String>,
-    /// An empty text removes it.
+    /// The new MLflow stage. An empty string removes the stage.
     pub stage: Option<String>,
-    /// Numbers, or texts of numbers. `null` removes one.
+    /// Metrics to set, as numbers or numeric strings. `null` removes a metric.
     pub metrics: BTreeMap<String, Value>,
-    /// `None` removes one.
+    /// Metadata to set. `None` removes a key.
     pub metadata: BTreeMap<String, Option<String>>,
-    /// `null` removes one.
+    /// Frontend-specific details to set. `null` removes a key.
     pub details: BTreeMap<String, Value>,
-    /// True: the alias moves to this version. False: it is removed, if it means this version.
+    /// `true` moves the alias to this version. `false` removes the alias if it points to this
+    /// version.
     pub aliases: BTreeMap<String, bool>,
-    /// From now on, its group requires approval.
+    /// Whether to make the group require approval from now on.
     pub requires_approval: bool,
-    /// Its group, if there is none yet.
+    /// The group to create if none exists yet.
     pub group: ModelGroupSpec,
-    /// Imports these data, unless it has files.
+    /// Data to import, unless the version already has files.
     pub source: Option<Source>,
-    /// A step of a pipeline asks, and each run repeats that. So it makes no second version that equals the newest one,
-    /// and it changes no decision.
+    /// Whether the edit comes from a pipeline step, which repeats it on every run. Such an edit
+    /// neither duplicates the newest version nor overturns a decision.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic: bool,
 }
 
 impl Edit {
-    /// Approves or rejects.
+    /// Creates an edit that approves or rejects a version.
     pub fn review(approval: Approval, reason: &str) -> Self {
         Self { approval: Some(approval), reason: reason.to_owned(), ..Self::default() }
     }
 
-    /// The request that makes this change to a version of `group`.
+    /// Builds the request that applies this edit to a version of `group`.
     pub fn of(self, group: Name, version: &str) -> Apply {
         let edit = Some(Self { version: Some(version.to_owned()), ..self });
         Apply::new(KIND_MODEL, group, json!(ModelSpec { edit, ..ModelSpec::default() }))
     }
 
-    /// The request that makes the next version of `group`, with this change. `spec` says where its files are, if
-    /// anywhere.
+    /// Builds the request that registers the next version of `group` with this edit. `spec` locates
+    /// the files, if there are any.
     pub fn register(self, group: Name, spec: ModelSpec) -> Apply {
         let spec = ModelSpec { is_registered: true, edit: Some(self), ..spec };
         Apply::new(KIND_MODEL, group, json!(spec))
@@ -149,6 +152,7 @@ impl About {
         if let Some(stage) = &edit.stage {
             self.stage.clone_from(stage);
         }
+
         for (name, value) in &edit.metrics {
             let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
             let number = number.filter(|number: &f64| number.is_finite());
@@ -158,12 +162,14 @@ impl About {
             }
             set(&mut self.metrics, name, number);
         }
+
         for (key, value) in &edit.metadata {
             set(&mut self.metadata, key, value.clone());
         }
         for (key, value) in &edit.details {
             set(&mut self.details, key, Some(value.clone()).filter(|it| !it.is_null()));
         }
+
         if self.metrics.contains_key("") || self.metadata.contains_key("") {
             return Err("a metric or a key of its metadata has no name".into());
         }

@@ -1,4 +1,4 @@
-//! Writes the group of a version, in the same transaction as the version.
+//! Updates a model version's registry group, in the same transaction as the version.
 
 use api::json::convert;
 
@@ -11,7 +11,8 @@ use crate::kinds::{Kind, RecordOf};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// A version was admitted.
+/// Creates or updates the group of a version that was just admitted, and records whether the
+/// version shares files.
 pub(super) fn note(
     draft: &mut Draft,
     records: &Records,
@@ -21,6 +22,7 @@ pub(super) fn note(
     let edit: Option<Edit> = edit.and_then(|edit| convert(&edit).ok());
     let version: RecordOf<Model> = convert(record).map_err(|e| Refusal::Invalid(e.to_string()))?;
     let (name, number) = (&version.name, super::id(&version).version.unwrap_or_default());
+
     if let Some(edit) = edit.filter(|_| !version.spec.is_unversioned) {
         let key = RecordKey::new(ModelGroup::NAME, name.as_str());
         let mut group = match draft.written(&key).or(model_group::read(records, &key.id)?) {
@@ -38,11 +40,14 @@ pub(super) fn note(
                 RecordOf::<ModelGroup> { owner, project, created_ms: now.0, ..new }
             }
         };
-        // A client that has read the group before must not write its old policy back.
+
+        // Bump the revision, so that a client that read the group earlier cannot write the old
+        // policy back.
         if group.revision == 0 || (edit.requires_approval && !group.spec.requires_approval) {
             group.spec.requires_approval |= edit.requires_approval;
             group.revision += 1;
         }
+
         for (alias, is_set) in edit.aliases {
             if is_set {
                 group.status.aliases.insert(alias, number);
@@ -50,9 +55,11 @@ pub(super) fn note(
                 group.status.aliases.remove(&alias);
             }
         }
+
         group.status.updated_ms = now.0;
         draft.put(key, &group);
     }
+
     if version.revision == 1 {
         shared::note(draft, &version);
     }

@@ -1,7 +1,8 @@
 //! Versions that share a folder in the store, because one was registered from another. The folder stays until the last of
 //! them is deleted.
 //!
-//! Each has a name record `files/FOLDER#VERSION`, so nobody has to read all models to find them.
+//! Each such version has a name record `files/FOLDER#VERSION`, so they can be found without reading
+//! all models.
 
 use api::records::{KIND_NAME, NameRecord};
 
@@ -13,7 +14,7 @@ use crate::records::Records;
 
 const FILES: &str = "files";
 
-/// Notes that a new version has the files of its original.
+/// Records that a new version shares its original's files.
 pub(crate) fn note(draft: &mut Draft, model: &RecordOf<Model>) {
     let Some(original) = &model.spec.from else { return };
     for id in [original, &model.id] {
@@ -22,7 +23,8 @@ pub(crate) fn note(draft: &mut Draft, model: &RecordOf<Model>) {
     }
 }
 
-/// The shared folders that begin with `prefix`, each with the id of a version. That may be gone.
+/// Returns `(folder, version id)` for the shared folders that start with `prefix`. The version may
+/// have been deleted.
 pub(crate) fn folders(records: &Records, prefix: &str) -> Vec<(String, String)> {
     let all = records.list(KIND_NAME, &names::key(FILES, prefix).id);
     let pairs = all.filter_map(|(key, _)| {
@@ -32,7 +34,7 @@ pub(crate) fn folders(records: &Records, prefix: &str) -> Vec<(String, String)> 
     pairs.collect()
 }
 
-/// The ids of the versions that share this folder, or did so.
+/// Returns the ids of the versions that share or once shared this folder.
 pub fn versions(records: &Records, folder: &str) -> Vec<String> {
     folders(records, &format!("{folder}#")).into_iter().map(|(_, id)| id).collect()
 }

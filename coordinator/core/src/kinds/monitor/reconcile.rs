@@ -1,4 +1,4 @@
-//! Starts the analyses of a monitor, counts their results, and sets its alarm.
+//! The monitor reconciler: starts analyses, records their results, and updates the monitor's alarm.
 
 use std::collections::BTreeSet;
 
@@ -27,12 +27,13 @@ use crate::ownership::cluster_tag;
 use crate::text::clip;
 use crate::transaction::RecordKey;
 
-/// Most folders of variants that it remembers.
+/// Maximum number of variant capture folders that a monitor remembers.
 const FOLDERS_MAX: usize = 100;
 
 pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &View<'_>) -> Plan {
     let (mut plan, now) = (Plan::default(), view.now.0);
     follow(record, view);
+
     if record.desired != Desired::Running {
         plan.folder = Some(folder(record));
         let status = &mut record.status;
@@ -44,12 +45,14 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &View<'_>) -> Plan
         status.alarm = State::InsufficientData;
         return plan;
     }
+
     let endpoint = record.spec.input.endpoint().map(|name| name.as_str());
     let endpoint = endpoint.and_then(|name| view.get::<EndpointRecord>(KIND_ENDPOINT, name));
     note_source(&record.spec, endpoint.as_ref(), &mut record.status);
     if record.spec.paused {
         record.status.next_ms = None;
     }
+
     // One action at a time, so that a refusal names its cause.
     let verdict = judge(&record.spec, &record.status);
     record.status.alarm = verdict.state;
@@ -61,6 +64,7 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &View<'_>) -> Plan
         let is_owed = std::mem::take(&mut record.status.owes_alarm);
         is_owed.then(|| Action::Apply(verdict.of(record.name.clone())))
     });
+
     match (owed, &view.refusal) {
         (Some(_), Some(why)) => record.status.problem = Some(clip(why)),
         (Some(action), None) => plan.actions.push(action),
@@ -69,18 +73,20 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &View<'_>) -> Plan
         }
         (None, _) => {}
     }
+
     let (spec, status) = (&record.spec, &mut record.status);
     plan.wake = status.next_ms.filter(|next| *next > now).map(Millis);
     (status.phase, status.reason) = describe(spec, status);
     plan
 }
 
-/// The folder in the store with the lists of the files that it has seen.
+/// Returns the store folder that lists the files that the monitor has already seen.
 fn folder(monitor: &RecordOf<Monitor>) -> String {
     format!("monitors/{}-{}", monitor.id, monitor.created_ms)
 }
 
-/// The suffix of a monitor's folders, because another cluster may use the same name. Empty for an explicit output.
+/// Returns a suffix that keeps the monitor's folders apart from another cluster's. Empty if the
+/// output was set explicitly.
 fn cluster_suffix(monitor: &RecordOf<Monitor>, view: &View<'_>) -> String {
     let is_default =
         monitor.spec.output == default_folder_uri(view.store, &monitor.project, "monitors");
@@ -92,7 +98,7 @@ fn lacks_baseline(spec: &MonitorSpec, status: &MonitorStatus) -> bool {
     spec.baseline.is_some() && status.baseline.is_none()
 }
 
-/// Counts the analysis that was running, if it has ended.
+/// Records the result of the running analysis, if it has ended.
 fn follow(record: &mut RecordOf<Monitor>, view: &View<'_>) {
     let Some(id) = record.status.running.clone() else { return };
     let found = view.get::<RecordOf<Analysis>>(Analysis::NAME, &id);
@@ -103,25 +109,27 @@ fn follow(record: &mut RecordOf<Monitor>, view: &View<'_>) {
             (outcome, found.status.reason.clone())
         }
     };
+
     let (spec, status) = (&record.spec, &mut record.status);
     status.running = None;
     if std::mem::take(&mut status.is_outdated) {
-        // A user who has asked for it gets another run.
+        // If a user requested the outdated run, run it again.
         status.taken = status.answered;
     } else if lacks_baseline(spec, status) {
         match found.filter(|it| it.status.phase == Phase::Succeeded) {
             Some(found) => status.baseline = found.spec.output.map(|uri| (id, uri)),
-            // It begins again when the monitor does.
+            // The baseline is computed again when the monitor restarts.
             None if record.desired != Desired::Running => {}
             None => status.failure = Some(reason),
         }
     } else {
         let (of, output) = found.map(|it| (it.status, it.spec.output)).unwrap_or_default();
-        // Too few rows wait for more.
+        // With too few rows the cursor stays, so that they are checked once more have arrived.
         let is_read = !matches!(outcome, Outcome::NoData | Outcome::Failed);
         if let Some(cursor) = of.cursor.filter(|_| is_read || of.files == Some(0)) {
             status.cursor = cursor;
         }
+
         if outcome.is_verdict() {
             status.drifting = of.findings.as_ref().map(Findings::names).unwrap_or_default();
             if of.findings.as_ref().is_some_and(|it| it.is_reference) {
@@ -139,7 +147,7 @@ fn count(status: &mut MonitorStatus, last: Last) {
     status.runs += 1;
 }
 
-/// The state of the alarm. A run without a result does not end an alarm, and never says that all is well.
+/// Decides the alarm state. A run without a result neither clears an alarm nor counts as OK.
 fn judge(spec: &MonitorSpec, status: &MonitorStatus) -> Verdict {
     let (needed, runs) = (spec.alert.violations, spec.alert.of_last);
     let found = status.recent.iter().rev().take(runs).filter(|it| **it).count();
@@ -158,14 +166,15 @@ fn judge(spec: &MonitorSpec, status: &MonitorStatus) -> Verdict {
     Verdict { state, reason, value: None }
 }
 
-/// What makes its trigger as it should be.
+/// Returns the action that brings the monitor's trigger up to date.
 fn trigger(monitor: &RecordOf<Monitor>, view: &View<'_>) -> Option<Action> {
     let (name, key) = (monitor.name.clone(), RecordKey::new(Trigger::NAME, &monitor.id));
     let Some(run) = monitor.spec.on_violation.clone() else {
-        // Deleting it would delete its runs.
+        // Only stop the trigger, because deleting it would delete its runs.
         let is_own = |it: &Envelope| it.parent.as_ref().is_some_and(|of| of.kind == Monitor::NAME);
         return view.get(&key.kind, &key.id).filter(is_own).map(|_| Action::Stop(key));
     };
+
     let filter = Some(format!("name = '{name}' and alarm = {}", State::Alarm));
     let watch = Watch { kinds: vec![Alarm::NAME.into()], filter, changes: Vec::new() };
     let target = Target::Start { run, pass: Pass::new(), overlap: Overlap::Skip };
@@ -173,13 +182,15 @@ fn trigger(monitor: &RecordOf<Monitor>, view: &View<'_>) -> Option<Action> {
     Some(Action::Apply(Apply::new(Trigger::NAME, name, json!(spec))))
 }
 
-/// Remembers where the requests are, so that the last ones of a variant or an endpoint that is gone are checked, too.
+/// Remembers where requests are captured, so that the last requests of a removed variant or
+/// endpoint are still checked.
 fn note_source(spec: &MonitorSpec, endpoint: Option<&EndpointRecord>, status: &mut MonitorStatus) {
     if let Input::Batches(uri) = &spec.input {
-        // The answers have the ids that labels name.
+        // Labels refer to ids that are in the responses.
         let folders = [if spec.labels.is_some() { "output" } else { "input" }.to_owned()].into();
         status.source = Some(Source { uri: uri.clone(), folders, is_batch: true });
     }
+
     let Some(EndpointRecord { status: of, .. }) = endpoint else { return };
     for variant in of.newest_variants().iter().chain(&of.variants) {
         let Some(capture) = &variant.spec.serving.capture else { continue };
@@ -194,7 +205,7 @@ fn note_source(spec: &MonitorSpec, endpoint: Option<&EndpointRecord>, status: &m
     }
 }
 
-/// The analysis that is due: the baseline, or an execution.
+/// Returns the request that starts the next due analysis: the baseline, or a regular run.
 fn start(
     record: &mut RecordOf<Monitor>,
     endpoint: Option<&EndpointRecord>,
@@ -203,17 +214,20 @@ fn start(
     let suffix = cluster_suffix(record, view);
     let (seen, now) = (folder(record), view.now.0);
     let (spec, status) = (&record.spec, &mut record.status);
+
     // A command whose name ends with a number would get another id.
     let start = format!("{:.44}", record.id);
     let name = format!("{}-r{}", start.trim_end_matches('-'), view.records().applied() + 1);
     let name: Name = name.parse().ok()?;
+
     let title = spec.request.as_ref().and_then(|it| it["MonitoringScheduleName"].as_str());
     let title = title.unwrap_or(&record.id);
-    // With their capitals, as in the folder of the capture.
+    // Take the endpoint name from the capture folder, which preserves its capitals.
     let first = status.source.as_ref().filter(|it| !it.is_batch).and_then(|it| it.folders.first());
     let of = first.and_then(|folder| folder.split('/').next());
     let parts = [Some(spec.output.trim_end_matches('/')), of, Some(title)];
     let root = Vec::from_iter(parts.into_iter().flatten()).join("/");
+
     let model = |is_asked: bool| {
         let variants = endpoint.iter().flat_map(|it| it.status.routes());
         let main = variants.max_by(|a, b| a.spec.weight.total_cmp(&b.spec.weight));
@@ -221,6 +235,7 @@ fn start(
         let gone = || "the endpoint is gone, so there is no model to ask".to_owned();
         is_asked.then(|| main.ok_or_else(gone)).transpose()
     };
+
     let is_baseline = lacks_baseline(spec, status);
     let analysis = if let Some(baseline) = spec.baseline.as_ref().filter(|_| is_baseline) {
         status.failure.is_none().then_some(())?;
@@ -233,6 +248,7 @@ fn start(
         let dimensions = Vec::from_iter(dimensions.chain([("MonitoringSchedule", title)]));
         let namespace = format!("aws/sagemaker/{scope}/{}", spec.subject.namespace());
         let metric = Metric::new(&namespace, "violations", &dimensions);
+
         let time_ms = take_due(spec, status, now)?;
         let (start_ms, end_ms, selects) = match spec.offsets {
             Some(offsets) => {
@@ -246,6 +262,7 @@ fn start(
                 (start_ms, time_ms, Selects::New { cursor, folder: seen, labels_within_ms })
             }
         };
+
         let window = Window {
             monitor: record.name.clone(),
             time_ms,
@@ -257,6 +274,7 @@ fn start(
             manifests: format!("{root}/windows{suffix}"),
             metric,
         };
+
         let mut command = spec.command.clone();
         command.channels.extend(status.baseline.clone().map(|(_, uri)| (BASELINE.into(), uri)));
         let output = Some(format!("{root}/{}", place(time_ms, &suffix)));
@@ -264,15 +282,17 @@ fn start(
         let plain = AnalysisSpec { output, window, ..AnalysisSpec::of(command) };
         model(spec.asks_model).map(|model| AnalysisSpec { model, ..plain })
     };
+
     match view.refusal.clone().map_or(analysis, Err) {
         Ok(mut analysis) => {
             if spec.subject == Subject::Data && analysis.command.module() == Some(ANALYZER) {
-                // The endpoint itself is asked, because a copy of its model would need a free slot.
+                // Query the endpoint itself, because a copy of its model would need a free slot.
                 let data = spec.baseline.as_ref().and_then(|it| it.command.channels.get(DATA));
                 let variables = [
                     ("watched_endpoint", endpoint.map(|it| it.id.clone())),
                     ("reference_uri", status.reference.clone()),
-                    // For a baseline of an earlier release. It is no channel, because it may be gone.
+                    // For baselines from earlier releases. Passed as a variable, not a channel,
+                    // because the data may be gone.
                     ("baseline_data_uri", data.cloned()),
                 ];
                 let given = variables.into_iter().filter_map(|(name, it)| Some((name.into(), it?)));
@@ -282,6 +302,7 @@ fn start(
             if analysis.command.module().is_some_and(|it| it.starts_with("monitor.")) {
                 analysis.command.environment.extend(about_models(endpoint, status, view));
             }
+
             status.running = Some(name.to_string());
             let apply = Apply::new(Analysis::NAME, name, json!(analysis));
             return Some(Apply { expected: Expected::Absent, ..apply });
@@ -295,7 +316,8 @@ fn start(
     None
 }
 
-/// The settings by which a run tells whether the endpoint still has the models of the baseline.
+/// Returns the environment variables that let a run tell whether the endpoint still serves the
+/// baseline's models.
 fn about_models(
     endpoint: Option<&EndpointRecord>,
     status: &MonitorStatus,
@@ -305,6 +327,7 @@ fn about_models(
     let used = variants.filter(|it| it.spec.weight > 0.0).map(|it| it.spec.model.to_string());
     let models = Vec::from_iter(BTreeSet::from_iter(used));
     let records = models.iter().filter_map(|it| model::find(view.records(), it).ok());
+
     let variables = [
         ("watched_model", Some(models.join(", ")).filter(|it| !it.is_empty())),
         // For a baseline that does not name its model.
@@ -314,20 +337,22 @@ fn about_models(
     variables.into_iter().filter_map(|(name, it)| Some((name.into(), it?))).collect()
 }
 
-/// The time of the run that is due.
+/// Returns the time of the next due run, if any, and marks that run as started.
 fn take_due(spec: &MonitorSpec, status: &mut MonitorStatus, now: u64) -> Option<u64> {
     let due = status.next_ms.filter(|next| *next <= now).zip(spec.times().ok().flatten());
     if let Some((first, times)) = due {
-        // A window of new files makes up for all times that were missed. Those of hours need one run each.
+        // One window of new files covers all missed times. Fixed-hour windows need one run each.
         let newest = times.back(first, now).next().filter(|_| spec.offsets.is_none());
         let time = newest.unwrap_or(first);
         status.next_ms = times.after(time);
         return Some(time);
     }
+
     (std::mem::replace(&mut status.taken, status.asked) < status.asked).then_some(now)
 }
 
-/// The folder for the results of a run: that of its hour, as in SageMaker, or one of its own.
+/// Returns the folder for a run's results: the hour's folder as in SageMaker, or one with the exact
+/// time.
 fn place(time_ms: u64, suffix: &str) -> String {
     let (hour, rest) = (hour_folder(time_ms), time_ms % HOUR_MS);
     match hour.rsplit_once('/') {
@@ -349,6 +374,7 @@ fn describe(spec: &MonitorSpec, status: &MonitorStatus) -> (Phase, String) {
     } else if lacks_baseline(spec, status) {
         return (Phase::Starting, "computing its baseline".into());
     }
+
     let last = status.last.as_ref().map(|last| match last.outcome {
         Outcome::Failed => format!("the last run has failed: {}", last.reason),
         _ => last.reason.clone(),
@@ -359,6 +385,7 @@ fn describe(spec: &MonitorSpec, status: &MonitorStatus) -> (Phase, String) {
         (None, None) if spec.paused => "paused".to_owned(),
         (None, None) => "it runs on request".to_owned(),
     };
+
     let problem =
         status.problem.as_ref().map(|why| format!("its alarm or trigger was refused: {why}"));
     (Phase::Running, Vec::from_iter(last.into_iter().chain([next]).chain(problem)).join("; "))

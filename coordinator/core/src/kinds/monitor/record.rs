@@ -1,4 +1,4 @@
-//! What the record of a monitor contains.
+//! The specification and status of a monitor record.
 
 use api::ids::Name;
 use api::records::Phase;
@@ -10,65 +10,67 @@ use serde_json::Value;
 use crate::kinds::alarm::State;
 use crate::kinds::analysis::{Cursor, HOUR_MS, Outcome, Source};
 use crate::kinds::child::Child;
-use crate::kinds::schedule::{Times, Timing};
+use crate::kinds::schedule::{Times, Timing, TimingError};
 
-/// The channel in which an execution finds the baseline that its monitor has computed.
+/// The channel through which a run receives the baseline that its monitor computed.
 pub const BASELINE: &str = "baseline";
 
-/// What to watch, and when.
+/// The specification of a monitor: what to check, and when.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MonitorSpec {
-    /// What its program checks.
+    /// The aspect of the model to check.
     pub subject: Subject,
-    /// Whose requests it reads.
+    /// Where the monitored requests come from.
     pub input: Input,
     /// The folder to which labels are sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
-    /// How long after its request a label can come.
+    /// How long after a request its label may arrive.
     #[serde(default = "week")]
     pub labels_within: Span,
-    /// What computes the baseline; absent: the command has one.
+    /// How to compute the baseline. `None` if the command brings its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<Baseline>,
-    /// The template of the commands of its executions.
+    /// The command template for each run.
     pub command: CommandSpec,
-    /// Whether they ask the model that the endpoint serves at that time.
+    /// Whether runs query the model that the endpoint serves at the time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asks_model: bool,
-    /// The folder for the results of all monitors, which are in `ENDPOINT/MONITOR`.
+    /// The root folder for results. Each monitor writes to `ENDPOINT/MONITOR` below it.
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
     /// A cron expression.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cron: Option<String>,
-    /// Or the time between two runs. Without both, it runs only when a user asks.
+    /// The interval between runs, as an alternative to `cron`. With neither, the monitor runs only
+    /// on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
-    /// That of the cron expression; absent: UTC.
+    /// The time zone of the cron expression. `None` means UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
-    /// Its windows are these hours; absent: what is new since the last run.
+    /// A fixed window relative to each run. `None` checks whatever is new since the last run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offsets: Option<Offsets>,
-    /// When its alarm is raised.
+    /// When the monitor's alarm is raised.
     #[serde(default)]
     pub alert: Alert,
-    /// What starts then.
+    /// The child to start when the alarm is raised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_violation: Option<Child>,
-    /// Its times do not count.
+    /// Whether scheduled runs are skipped.
     #[serde(default)]
     pub paused: bool,
-    /// The request of SageMaker's API that has made it.
+    /// The SageMaker request that created the monitor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
-    /// Only in a request: one more run is due.
+    /// Requests one extra run. Only set in requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_now: bool,
-    /// Only in a request: the baseline is computed again, because its data or the model may have changed.
+    /// Recomputes the baseline, because its data or the model may have changed. Only set in
+    /// requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renews_baseline: bool,
 }
@@ -78,46 +80,43 @@ fn week() -> Span {
 }
 
 impl MonitorSpec {
-    /// One without times, labels or a baseline of its own.
+    /// Creates a specification with no schedule, labels or baseline.
     pub fn new(subject: Subject, input: Input, command: CommandSpec, output: String) -> Self {
-        let (labels, baseline, cron, every, time_zone, offsets) = Default::default();
-        let (alert, on_violation, request) = Default::default();
-        let [asks_model, paused, runs_now, renews_baseline] = [false; 4];
         Self {
             subject,
             input,
-            labels,
+            labels: None,
             labels_within: week(),
-            baseline,
+            baseline: None,
             command,
-            asks_model,
+            asks_model: false,
             output,
-            cron,
-            every,
-            time_zone,
-            offsets,
-            alert,
-            on_violation,
-            paused,
-            request,
-            runs_now,
-            renews_baseline,
+            cron: None,
+            every: None,
+            time_zone: None,
+            offsets: None,
+            alert: Alert::default(),
+            on_violation: None,
+            paused: false,
+            request: None,
+            runs_now: false,
+            renews_baseline: false,
         }
     }
 
-    /// What says when it is due.
+    /// Returns the schedule settings.
     pub fn timing(&self) -> Timing<'_> {
         let zone = self.time_zone.as_deref().unwrap_or("UTC");
         Timing { cron: self.cron.as_deref(), every: self.every, zone, ..Timing::default() }
     }
 
-    /// Its times, if it has some. The error is a message for the user.
-    pub fn times(&self) -> Result<Option<Times>, String> {
+    /// Parses the schedule, if there is one. The error is a message for the user.
+    pub fn times(&self) -> Result<Option<Times>, TimingError> {
         let has_times = self.cron.is_some() || self.every.is_some();
         has_times.then(|| Times::parse(self.timing())).transpose()
     }
 
-    /// "every 1h".
+    /// Describes the schedule, such as "every 1h".
     pub fn when(&self) -> String {
         match self.times() {
             Ok(None) => "on request".into(),
@@ -126,45 +125,45 @@ impl MonitorSpec {
     }
 }
 
-/// What a monitor checks.
+/// The aspect of a model that a monitor checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Subject {
     /// The types, the completeness and the distributions of the columns.
     #[default]
     Data,
-    /// How right the answers are.
+    /// How accurate the predictions are.
     Quality,
-    /// Whether the answers differ between groups.
+    /// Whether the predictions differ between groups.
     Bias,
-    /// Which columns decide the answers.
+    /// Which columns drive the predictions.
     Attributions,
 }
 
 impl Subject {
-    /// As in options and records.
+    /// Returns the name used in options and records.
     pub fn name(self) -> &'static str {
         ["data", "quality", "bias", "attributions"][self as usize]
     }
 
-    /// The end of the namespace of its metrics in CloudWatch.
+    /// Returns the last segment of the CloudWatch metric namespace.
     pub(super) fn namespace(self) -> &'static str {
         ["data-metrics", "model-metrics", "bias-metrics", "explainability-metrics"][self as usize]
     }
 }
 
-/// Whose requests a monitor reads.
+/// Where a monitor's requests come from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Input {
-    /// Those that an endpoint captures.
+    /// The requests that an endpoint captures.
     Endpoint(Name),
     /// The files of the batch transforms that capture to this folder.
     Batches(String),
 }
 
 impl Input {
-    /// The endpoint, if it is one.
+    /// Returns the endpoint name, if the input is an endpoint.
     pub fn endpoint(&self) -> Option<&Name> {
         match self {
             Self::Endpoint(name) => Some(name),
@@ -173,13 +172,13 @@ impl Input {
     }
 }
 
-/// What computes a baseline.
+/// How a monitor computes its baseline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Baseline {
-    /// The program.
+    /// The command that computes the baseline.
     pub command: CommandSpec,
-    /// Whether it asks the model of the endpoint.
+    /// Whether the command queries the endpoint's model.
     #[serde(default)]
     pub asks_model: bool,
 }
@@ -193,7 +192,8 @@ pub struct Offsets {
     pub end: Span,
 }
 
-/// The alarm is raised while so many of the last runs with data have found violations.
+/// Raises the alarm while at least `violations` of the last `of_last` runs with data found
+/// violations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "see above")]
@@ -208,15 +208,16 @@ impl Default for Alert {
     }
 }
 
-/// What a monitor has found.
+/// The state and results of a monitor.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MonitorStatus {
-    /// Starting while it computes its baseline, and failed if it could not. Then running, also while it is paused.
+    /// Starting while the baseline is computed, and failed if that fails. Running afterwards, even
+    /// while paused.
     pub phase: Phase,
-    /// What it does, in one sentence.
+    /// A one-sentence description of what the monitor is doing.
     pub reason: String,
-    /// The state that it gives its alarm.
+    /// The state that the monitor sets on its alarm.
     pub alarm: State,
     /// The columns or metrics with violations in the last run that had data.
     pub drifting: String,
@@ -226,66 +227,70 @@ pub struct MonitorStatus {
     pub recent: Vec<bool>,
     /// The number of runs that have ended.
     pub runs: u64,
-    /// Its next time.
+    /// The next scheduled run time.
     pub next_ms: Option<u64>,
     /// The id of the analysis that has not ended.
     pub running: Option<String>,
-    /// That analysis has another baseline, program or input than the monitor has now.
+    /// Whether the running analysis uses a baseline, program or input that has since changed.
     pub is_outdated: bool,
-    /// The id of the analysis that has computed its baseline, and the folder with its files.
+    /// The id of the analysis that computed the baseline, and the folder with its files.
     pub baseline: Option<(String, String)>,
-    /// Since when it has this baseline.
+    /// When the current baseline took effect.
     pub baseline_ms: u64,
-    /// The folder of the run with which windows are compared in what the baseline lacks, such as the answers.
+    /// The results folder of the run that serves as a reference for whatever the baseline lacks,
+    /// such as responses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
-    /// Why it has no baseline.
+    /// Why the baseline could not be computed.
     pub failure: Option<String>,
-    /// Where the requests are. It includes variants that the endpoint no longer has.
+    /// Where the captured requests are, including those of variants that were removed.
     pub source: Option<Source>,
-    /// Where the last window has ended.
+    /// Where the last window ended.
     pub cursor: Cursor,
-    /// How many runs users have asked for.
+    /// How many runs users have requested.
     pub asked: u64,
-    /// How many they had asked for when the last run began.
+    /// The value of `runs_requested` when the last run started.
     pub taken: u64,
-    /// The same for the last run that has ended.
+    /// The value of `requests_started` for the last run that ended.
     pub answered: u64,
-    /// Its alarm has not got the state yet.
+    /// Whether the alarm still has to be updated with the current state.
     pub owes_alarm: bool,
-    /// Its trigger is not as it should be yet.
+    /// Whether the trigger still has to be updated.
     pub owes_trigger: bool,
-    /// Why one of these could not be changed.
+    /// Why the alarm or trigger could not be updated.
     pub problem: Option<String>,
-    /// When a user last changed it.
+    /// When a user last changed the monitor.
     pub modified_ms: u64,
-    /// When it was stopped.
+    /// When the monitor was stopped.
     pub ended_ms: Option<u64>,
 }
 
-/// The end of a run.
+/// The result of a monitor run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Last {
-    /// The id of its analysis; absent: it could not be started.
+    /// The id of the run's analysis. `None` if it could not be started.
     pub analysis: Option<String>,
-    /// How it has ended.
+    /// How the run ended.
     pub outcome: Outcome,
-    /// In a sentence.
+    /// A one-sentence explanation of the outcome.
     pub reason: String,
-    /// When.
+    /// When the run ended.
     pub ended_ms: u64,
 }
 
 impl MonitorStatus {
-    /// The first window begins with the hour before the present one.
+    /// Returns the initial cursor, which is at the start of the previous hour.
     pub(super) fn first_cursor(now_ms: u64) -> Cursor {
         let hour_ms = (now_ms / HOUR_MS).saturating_sub(1) * HOUR_MS;
         Cursor { time_ms: hour_ms, hour_ms, seen: None }
     }
 
-    /// What was found with another baseline says nothing about the present one.
+    /// Clears past results, which mean nothing once the baseline changes.
     pub(super) fn forget_results(&mut self, now_ms: u64) {
-        (self.recent, self.drifting, self.last, self.reference) = Default::default();
+        self.recent.clear();
+        self.drifting.clear();
+        self.last = None;
+        self.reference = None;
         (self.baseline_ms, self.owes_alarm) = (now_ms, true);
     }
 }

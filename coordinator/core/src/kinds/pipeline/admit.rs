@@ -1,4 +1,4 @@
-//! New runs, selective runs, and retries.
+//! Admission for pipeline runs: new runs, selective runs (of only some steps), and retries.
 
 use std::collections::BTreeMap;
 
@@ -19,22 +19,24 @@ use crate::text::quoted;
 
 type Run = RecordOf<PipelineRun>;
 
-/// Largest parameters of a run, as JSON.
+/// Maximum JSON size of a run's parameters.
 const PARAMETER_BYTES_MAX: usize = 256 << 10;
 
 pub(super) fn admit(run: &mut Run, former: Option<&Run>, view: &View<'_>) -> Result<(), Refusal> {
-    check_parallel(run.spec.parallel).map_err(Refusal::Invalid)?;
+    check_parallel(run.spec.parallel).map_err(|error| Refusal::Invalid(error.to_string()))?;
     if let Some(former) = former {
         if crate::full_name::same(&run.spec.pipeline, &former.spec.pipeline) {
             run.spec.pipeline = former.spec.pipeline.clone();
         }
         return change(run, former);
     }
+
     let (spec, name) = (&mut run.spec, run.name.clone());
     let key = names::find(view.records(), KIND_PIPELINE, spec.pipeline.as_str())?;
     let missing = || Refusal::NotFound(format!("no pipeline `{}`", key.id));
     let pipeline: RecordOf<Pipeline> = view.get(KIND_PIPELINE, &key.id).ok_or_else(missing)?;
     spec.pipeline = pipeline.name.clone();
+
     if *spec.revision.get_or_insert(pipeline.revision) != pipeline.revision {
         let text = format!("pipeline `{}` was changed meanwhile: try again", key.id);
         return Err(Refusal::Conflict(text));
@@ -42,20 +44,24 @@ pub(super) fn admit(run: &mut Run, former: Option<&Run>, view: &View<'_>) -> Res
     if spec.retries > 0 {
         return Err(Refusal::NotFound(format!("no {KIND_PIPELINE_RUN} `{name}`")));
     }
+
     let definition = &pipeline.spec.definition;
     let wrong = |problem| Refusal::Invalid(format!("pipeline `{}`: {problem}", key.id));
-    spec.parameters = parameters(&definition.parameters, &spec.parameters).map_err(wrong)?;
+    spec.parameters = parameters(&definition.parameters, &spec.parameters)
+        .map_err(|error| wrong(error.to_string()))?;
     let bytes = json!(spec.parameters).to_string().len();
     if bytes > PARAMETER_BYTES_MAX {
         let text =
             format!("its parameters have {bytes} bytes, expected at most {PARAMETER_BYTES_MAX}");
         return Err(wrong(text));
     }
+
     run.status.steps = select(definition, spec, view).map_err(wrong)?;
     rehearse(definition, spec, &run.status.steps, view).map_err(wrong)
 }
 
-/// A retry, or a change of what the engine does not read.
+/// Admits an update to an existing run: a retry, or a change to fields that the engine does not
+/// read.
 fn change(run: &mut Run, former: &Run) -> Result<(), Refusal> {
     let RunSpec { parallel, retries, sender, request, .. } = run.spec.clone();
     let refuse = |why: &str| Err(Refusal::Conflict(format!("run `{}` {why}", former.id)));
@@ -66,11 +72,13 @@ fn change(run: &mut Run, former: &Run) -> Result<(), Refusal> {
         run.desired = former.desired;
         return Ok(());
     }
+
     match former.status.phase {
         Phase::Failed | Phase::Stopped => {}
         Phase::Succeeded => return refuse("has succeeded: there is nothing to retry"),
         _ => return refuse("has not ended: stop it first, or wait for its end"),
     }
+
     (run.status.phase, run.status.ended_ms) = (Phase::Running, None);
     let again =
         |step: &&mut StepStatus| !step.state.is_success() && step.state != StepState::Skipped;
@@ -87,7 +95,7 @@ fn change(run: &mut Run, former: &Run) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The steps that a selective run does not run.
+/// Returns the initial status of each step that a selective run skips or reuses.
 fn select(
     definition: &Definition,
     RunSpec { pipeline, only, reuse, .. }: &RunSpec,
@@ -97,12 +105,14 @@ fn select(
     if let Some(name) = only.iter().find(|name| !names.contains(&name.as_str())) {
         return Err(not_among("step", name, &names));
     }
+
     let find = |id: &String| {
         let found = view.get::<Run>(KIND_PIPELINE_RUN, id);
         let found = found.filter(|run| run.spec.pipeline == *pipeline);
         found.ok_or_else(|| format!("it has no run {}", quoted(id)))
     };
     let (source, before) = (reuse.as_ref().map(find).transpose()?, definition.before(only));
+
     let mut steps = BTreeMap::new();
     for step in definition.steps.iter().filter(|it| !only.is_empty() && !only.contains(&it.name)) {
         let name = &step.name;
@@ -116,10 +126,12 @@ fn select(
                 "step `{name}` is between `{selected}` and another selected step: select it, too"
             ));
         }
+
         let needed = format!("the selected steps need the result of step `{name}`");
         let source = source.as_ref().ok_or_else(|| format!("{needed}: name a run that has it"))?;
         let result = source.status.steps.get(name).filter(|it| it.state.is_success());
         let result = result.ok_or_else(|| format!("{needed}, which run `{}` lacks", source.id))?;
+
         let elements = (0..result.list().map_or(0, <[_]>::len)).map(|at| element(name, at));
         for name in elements.chain([name.clone()]) {
             let found = source.status.steps.get(&name).cloned().unwrap_or_default();
@@ -131,7 +143,7 @@ fn select(
     Ok(steps)
 }
 
-/// Finds the mistakes that follow from the parameters alone.
+/// Detects errors that follow from the parameter values alone, before any step runs.
 fn rehearse(
     definition: &Definition,
     spec: &RunSpec,
@@ -140,11 +152,13 @@ fn rehearse(
 ) -> Result<(), String> {
     let context = Context { parameters: spec.parameters.clone(), ..Context::default() };
     let scope = context.scope();
-    // Such steps can lead to an approval.
+
+    // These steps may approve a model during the run.
     let may_approve = definition.steps.iter().any(|step| match &step.action {
         StepAction::Start { kind, .. } => kind == KIND_MODEL,
         action => action.is_unowned() || matches!(action, StepAction::Callback { .. }),
     });
+
     for step in definition.steps.iter().filter(|step| !steps.contains_key(&step.name)) {
         let wrong = |problem| Err(format!("step `{}`: {problem}", step.name));
         match &step.action {

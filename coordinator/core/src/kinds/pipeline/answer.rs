@@ -1,4 +1,5 @@
-//! Answers to callbacks. An answer is a record whose id is the token, so there is only one, and it says who has given it.
+//! Responses to pipeline callback steps. Each response is a record whose id is the callback token,
+//! so there can be only one, and it records who sent it.
 
 use std::collections::BTreeMap;
 
@@ -15,35 +16,35 @@ use super::{PipelineCopy, check};
 use crate::decision::Refusal;
 use crate::kinds::{Kind, RecordOf, Row, View};
 
-/// Largest answer as JSON.
+/// Maximum JSON size of a response.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The answer to a callback.
+/// The response to a callback step.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Answer {
-    /// Why the step fails; absent: it succeeds.
+    /// Why the step should fail. `None` makes it succeed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// The values that the step has asked for, also as texts.
+    /// The output values that the step declared. They may be given as strings.
     pub outputs: BTreeMap<String, Value>,
-    /// Any text.
+    /// A free-form note.
     pub note: String,
-    /// The id of the run. The leader fills it in.
+    /// The run's id, set by the leader.
     pub run: String,
-    /// The step. The leader fills it in.
+    /// The step's name, set by the leader.
     pub step: String,
 }
 
 impl Answer {
-    /// Answers the callback with this token.
+    /// Builds the request that sends this response to the callback with `token`.
     pub fn to(&self, token: Name) -> Apply {
         let apply = Apply::new(PipelineAnswer::NAME, token, json!(self));
         Apply { expected: Expected::Absent, ..apply }
     }
 }
 
-/// The kind.
+/// The record kind for callback responses.
 #[derive(Debug)]
 pub struct PipelineAnswer;
 
@@ -70,12 +71,14 @@ impl Kind for PipelineAnswer {
         let runs = view.live::<Record<IgnoredAny, RunStatus>>(KIND_PIPELINE_RUN).into_iter();
         let waiting = runs.filter(|run| run.desired == Desired::Running).find_map(|run| {
             let mut steps = run.status.steps.into_iter();
-            let found = steps
-                .find(|(_, it)| it.state == StepState::Waiting && it.token.as_ref() == Some(token));
-            Some((run.id, found?.0))
+            let (step_name, _) = steps.find(|(_, step)| {
+                step.state == StepState::Waiting && step.token.as_ref() == Some(token)
+            })?;
+            Some((run.id, step_name))
         });
         let nobody = || Refusal::NotFound(format!("no callback waits for the token `{token}`"));
         (answer.run, answer.step) = waiting.ok_or_else(nobody)?;
+
         let wrong = |problem| Refusal::Invalid(format!("step `{}`: {problem}", answer.step));
         let bytes = json!(answer).to_string().len();
         if bytes > BYTES_MAX {
@@ -83,13 +86,15 @@ impl Kind for PipelineAnswer {
                 "the answer has {bytes} bytes, expected at most {BYTES_MAX}"
             )));
         }
+
         let copy = view.get::<RecordOf<PipelineCopy>>(KIND_PIPELINE_COPY, &answer.run);
         let mut steps = copy.ok_or_else(nobody)?.spec.definition.steps.into_iter();
         let step = steps.find(|step| answer.step.split('[').next() == Some(&step.name));
         if let Some(StepAction::Callback { outputs, .. }) = step.map(|step| step.action)
             && answer.failure.is_none()
         {
-            answer.outputs = check::values(&outputs, &answer.outputs, "output").map_err(wrong)?;
+            answer.outputs = check::values(&outputs, &answer.outputs, "output")
+                .map_err(|error| wrong(error.to_string()))?;
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The cache of steps: the messages of the tasks that read content and keep results. `inputs.rs` says what a key covers.
+//! The step cache: input and output types of the tasks that look up and store step results.
+//! `inputs.rs` defines what a cache key covers.
 
 use std::collections::BTreeMap;
 
@@ -15,36 +16,38 @@ use super::expression::Context;
 use super::record::{Data, Inputs, StepStatus};
 use crate::kinds::task::TaskType;
 
-/// Finds the steps whose results are in the cache.
+/// The task that finds cached step results.
 pub static LOOK_UP: TaskType<Lookup, Vec<Found>> = TaskType::light("look into the cache");
-/// Puts a result into the cache. Its output says why the result is not kept, if so.
+/// The task that caches a step result. If the result is not stored, the output says why.
 pub static KEEP: TaskType<Keep, Option<String>> = TaskType::light("cache the result of a step");
-/// Reads a value in a JSON file.
+/// The task that reads a value from a JSON property file.
 pub static READ: TaskType<super::expression::InFile, Value> =
     TaskType::light("read a property file");
 
-/// The folder in the store with the cache of a pipeline.
+/// Returns the store folder for a pipeline's cache.
 pub fn cache_folder(pipeline: &Name) -> String {
     format!("pipelines/{pipeline}/cache")
 }
 
-/// The folder in the store with a folder for the outputs of each run.
+/// Returns the store folder that holds one output folder per run.
 pub fn runs_folder(pipeline: &Name) -> String {
     format!("pipelines/{pipeline}/runs")
 }
 
-/// 32 hexadecimal digits.
+/// Hashes a JSON value to 32 hexadecimal digits.
 pub fn digest(value: &Value) -> String {
     blake3::hash(value.to_string().as_bytes()).to_hex()[..32].to_owned()
 }
 
-/// Where a step with these properties has written files, still without their digests.
+/// Returns the locations that a step with these properties wrote to. Digests are not filled in.
 pub(super) fn outputs(properties: &Value) -> Vec<Data> {
     let at = |pointer: &str| properties.pointer(pointer).and_then(Value::as_str);
     let processed =
         properties["ProcessingOutputConfig"]["Outputs"].as_array().into_iter().flatten();
     let processed = processed.map(|output| output["S3Output"]["S3Uri"].as_str());
-    // A job also begins with the checkpoints that it finds there.
+
+    // The checkpoint location counts too, because a job resumes from the checkpoints that it finds
+    // there.
     let others = [
         "/ModelArtifacts/S3ModelArtifacts",
         "/BestCandidate/InferenceContainers/0/ModelDataUrl",
@@ -55,103 +58,106 @@ pub(super) fn outputs(properties: &Value) -> Vec<Data> {
     let tuned = at("/TrainingJobDefinition/OutputDataConfig/S3OutputPath")
         .zip(at("/BestTrainingJob/TrainingJobName"))
         .map(|(folder, job)| format!("{}/{job}/output/", folder.trim_end_matches('/')));
+
     let in_buckets = processed.chain(others).flatten().map(str::to_owned).chain(tuned);
     let all = in_buckets.map(|uri| (uri, Some(Rule::Prefix)));
     let all = all.chain(at("/output").map(|uri| (uri.to_owned(), None)));
     all.map(|(uri, rule)| Data { uri, rule, ..Data::default() }).collect()
 }
 
-/// Asks for the results of several steps. After a hit, the task goes on with the steps behind it.
+/// A request for the cached results of several steps. After a hit, the task continues with that
+/// step's dependents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lookup {
-    /// Whose cache it is.
+    /// The pipeline that owns the cache.
     pub pipeline: Name,
-    /// The subfolder of the run's project in it, with a slash; empty for the default project. The leader fills it in.
+    /// The project's cache subfolder, including a slash, or empty for the default project. Set by
+    /// the leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub part: String,
     /// The id of the run.
     pub run: String,
-    /// Its values.
+    /// The run's values, for resolving expressions.
     pub context: Context,
-    /// The steps that these wait for, as far as they have succeeded.
+    /// The dependencies of `steps` that have already succeeded.
     pub before: BTreeMap<String, StepStatus>,
-    /// Each after those that it waits for.
+    /// The steps to look up, in dependency order.
     pub steps: Vec<Candidate>,
-    /// See [`Definition`](super::Definition).
+    /// See [`PipelineDefinition`](super::PipelineDefinition).
     pub not_code: Vec<String>,
-    /// The same.
+    /// The pipeline definition's `shell` variables.
     pub shell: BTreeMap<String, String>,
-    /// The same.
+    /// The pipeline definition's output URI.
     pub outputs: Option<String>,
-    /// Nothing is a hit.
+    /// Whether to treat every lookup as a miss.
     pub is_fresh: bool,
-    /// For results that expire.
+    /// The current time, used to expire old results.
     pub now_ms: u64,
 }
 
 /// A step whose result may be cached.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Candidate {
-    /// Its name, or that of an element.
+    /// The name of the step, or of one element of an `each` step.
     pub name: String,
     /// The steps that must have succeeded.
     pub after: Vec<String>,
-    /// Those of them that none of its expressions names.
+    /// The steps in `after` that no expression refers to.
     pub only_after: Vec<String>,
-    /// A [`StepAction`] with its expressions.
+    /// The [`StepAction`], with expressions still unresolved.
     pub action: Value,
-    /// What the names of models and groups in a request mean, or why that is not known.
+    /// The resolved model and group names of a request, or why they could not be resolved.
     pub meant: Result<Vec<Value>, String>,
-    /// Its element of a list.
+    /// The list element, for an `each` step.
     pub item: Option<Value>,
-    /// Its rules.
+    /// The step's cache policy.
     pub cache: Cache,
 }
 
-/// What the cache has for a step.
+/// The outcome of a cache lookup for one step.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Found {
-    /// The step.
+    /// The step's name.
     pub name: String,
-    /// Absent: they are not known, so its result will not be kept.
+    /// The step's inputs. `None` if they are unknown, in which case the result will not be cached.
     pub inputs: Option<Inputs>,
-    /// Its result, or why there is none.
+    /// The cached result, or the reason for the miss.
     pub entry: Result<CacheEntry, String>,
 }
 
 /// A result in the cache.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CacheEntry {
-    /// The run that has made it.
+    /// The run that produced the result.
     pub run: String,
-    /// When.
+    /// When the result was produced.
     pub time_ms: u64,
     /// The record of the step.
     pub record: Reference,
-    /// What it depends on.
+    /// The inputs that the result depends on.
     pub inputs: Inputs,
-    /// What it has written.
+    /// The data that the step wrote.
     pub outputs: Vec<Data>,
-    /// What later steps read.
+    /// The properties that later steps read.
     pub properties: Value,
 }
 
-/// Asks to keep a result.
+/// A request to cache a step result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Keep {
-    /// Whose cache it is.
+    /// The pipeline that owns the cache.
     pub pipeline: Name,
-    /// As in [`Lookup`].
+    /// See [`CacheLookup`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub part: String,
-    /// The step, or its element.
+    /// The name of the step, or of one element of an `each` step.
     pub step: String,
-    /// Still without the digests of its outputs.
+    /// The entry to store, without its output digests yet.
     pub entry: CacheEntry,
 }
 
 impl StepAction {
-    /// Whether its record outlives the run.
+    /// Returns whether the action's record outlives the run.
     pub fn is_unowned(&self) -> bool {
         matches!(
             self,
@@ -159,7 +165,8 @@ impl StepAction {
         )
     }
 
-    /// Whether an action in JSON is `Start` or `Request`. Thousands may wait for room, so the rest is not decoded.
+    /// Returns whether a JSON action is `Start` or `Request`. Only the tag is decoded, because
+    /// thousands of steps may be waiting to start.
     pub(super) fn has_record(json: &RawValue) -> bool {
         #[derive(Deserialize)]
         #[serde(rename_all = "kebab-case")]

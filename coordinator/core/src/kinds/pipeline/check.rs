@@ -1,10 +1,13 @@
-//! What is refused before anything runs.
+//! Validates a pipeline definition and its parameters before anything runs.
+
+mod error;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::json_path::Step as Part;
 use serde_json::{Value, json};
 
+pub use self::error::PipelineError;
 use super::definition::{Condition, Definition, Operator, Parameter, Step, StepAction, Type};
 use super::expression::{
     Expression, Get, OWN_NAME, OWN_OUTPUT, Root, VARIABLES, number, references, shown,
@@ -13,66 +16,78 @@ use super::properties::{self, FILES};
 use super::record::PipelineSpec;
 use crate::text::quoted;
 
-/// Most steps of a run. Each element of a list counts.
+/// Maximum number of steps in a run. Each element of an `each` step counts.
 pub const STEPS_MAX: usize = 2_000;
-/// Largest pipeline as JSON. A run must be able to copy it in one transaction.
+/// Maximum JSON size of a pipeline. A run must be able to copy it in one transaction.
 const BYTES_MAX: usize = 900 << 10;
 
-/// Checks a pipeline, completes what each step waits for, and sorts the steps by that.
+/// Validates a pipeline, adds each step's implicit dependencies, and sorts the steps topologically.
 ///
 /// # Errors
-/// The first mistake, with its step or parameter.
-pub fn check(spec: &mut PipelineSpec) -> Result<(), String> {
+/// Returns the first error, naming its step or parameter.
+pub fn check(spec: &mut PipelineSpec) -> Result<(), PipelineError> {
     let definition = &mut spec.definition;
     let count = definition.steps.len();
     if count > STEPS_MAX {
-        return Err(format!("it has {count} steps, expected at most {STEPS_MAX}"));
+        return Err(PipelineError::TooManySteps { count });
     }
     check_parallel(definition.parallel)?;
     declare(&mut definition.parameters, "parameter")?;
     check_names(definition.steps.iter().map(|step| step.name.as_str()), "step")?;
+
     let steps = definition.steps.iter().map(|step| (step.name.as_str(), step)).collect();
     let known = Known { steps, parameters: &definition.parameters, variables: &spec.variables };
     let completed = definition.steps.iter().map(|step| {
-        known.complete(step).map_err(|problem| format!("step `{}`: {problem}", step.name))
+        known
+            .complete(step)
+            .map_err(|problem| PipelineError::InvalidStep { name: step.name.clone(), problem })
     });
     definition.steps = sorted(completed.collect::<Result<_, _>>()?)?;
+
     match json!(spec).to_string().len() {
         ..=BYTES_MAX => Ok(()),
-        bytes => Err(format!("it has {bytes} bytes as JSON, expected at most {BYTES_MAX}")),
+        bytes => Err(PipelineError::TooLarge { bytes }),
     }
 }
 
-pub(super) fn check_parallel(limit: Option<u32>) -> Result<(), String> {
+pub(super) fn check_parallel(limit: Option<u32>) -> Result<(), PipelineError> {
     match limit {
-        Some(0) => Err("the limit of parallel steps is 0, expected at least 1".into()),
+        Some(0) => Err(PipelineError::ZeroParallelism),
         _ => Ok(()),
     }
 }
 
-fn check_names<'a>(names: impl Iterator<Item = &'a str>, what: &str) -> Result<(), String> {
+fn check_names<'a>(
+    names: impl Iterator<Item = &'a str>,
+    what: &'static str,
+) -> Result<(), PipelineError> {
     let mut seen = BTreeSet::new();
     for name in names {
         let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
         let longest = if what == "step" { 64 } else { 256 };
         if !is_plain || !(1..=longest).contains(&name.len()) {
-            return Err(format!(
-                "{what} {}: expected a name of 1 to {longest} letters, digits, `-` and `_`",
-                quoted(name)
-            ));
+            return Err(PipelineError::InvalidName {
+                role: what,
+                name: quoted(name),
+                max_bytes: longest,
+            });
         }
         if !seen.insert(name) {
-            return Err(format!("{what} `{name}` is there twice: rename one"));
+            return Err(PipelineError::DuplicateName { role: what, name: name.to_owned() });
         }
     }
     Ok(())
 }
 
-/// Gives defaults and choices their types.
-fn declare(all: &mut [Parameter], what: &str) -> Result<(), String> {
+/// Validates parameter names, and coerces defaults and choices to the declared types.
+fn declare(all: &mut [Parameter], what: &'static str) -> Result<(), PipelineError> {
     check_names(all.iter().map(|it| it.name.as_str()), what)?;
     for parameter in all {
-        let wrong = |problem| format!("{what} `{}`: {problem}", parameter.name);
+        let wrong = |problem| PipelineError::InvalidValue {
+            role: what,
+            name: parameter.name.clone(),
+            problem,
+        };
         let choices = parameter.choices.iter().map(|choice| parameter.of.read(choice));
         parameter.choices = choices.collect::<Result<_, _>>().map_err(wrong)?;
         let default = parameter.default.as_ref().map(|default| parameter.read(default));
@@ -81,31 +96,45 @@ fn declare(all: &mut [Parameter], what: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The values of all parameters: those that are given, also as texts, or their defaults.
+/// Returns the value of every declared parameter: the provided one (parsed if it is a string), or
+/// the default.
 ///
 /// # Errors
-/// One is unknown, missing, or has a wrong type.
+/// Fails if a parameter is unknown, missing, or of the wrong type.
 pub fn parameters(
     declared: &[Parameter],
     given: &BTreeMap<String, Value>,
-) -> Result<BTreeMap<String, Value>, String> {
+) -> Result<BTreeMap<String, Value>, PipelineError> {
     values(declared, given, "parameter")
 }
 
 pub(super) fn values(
     declared: &[Parameter],
     given: &BTreeMap<String, Value>,
-    what: &str,
-) -> Result<BTreeMap<String, Value>, String> {
+    what: &'static str,
+) -> Result<BTreeMap<String, Value>, PipelineError> {
     let names: Vec<&str> = declared.iter().map(|it| it.name.as_str()).collect();
     if let Some(name) = given.keys().find(|name| !names.contains(&name.as_str())) {
-        return Err(not_among(what, name, &names));
+        return Err(PipelineError::UndeclaredName {
+            role: what,
+            name: name.clone(),
+            declared: names.iter().copied().map(str::to_owned).collect(),
+        });
     }
+
     let value = |parameter: &Parameter| {
         let Parameter { name, default, of, .. } = parameter;
-        let missing = || format!("{what} `{name}` needs a value: expected {}", of.noun());
+        let missing =
+            || PipelineError::MissingValue { role: what, name: name.clone(), expected: of.noun() };
         let value = parameter.read(given.get(name).or(default.as_ref()).ok_or_else(missing)?);
-        Ok((name.clone(), value.map_err(|problem| format!("{what} `{name}`: {problem}"))?))
+        Ok((
+            name.clone(),
+            value.map_err(|problem| PipelineError::InvalidValue {
+                role: what,
+                name: name.clone(),
+                problem,
+            })?,
+        ))
     };
     declared.iter().map(value).collect()
 }
@@ -130,7 +159,7 @@ impl Parameter {
 }
 
 impl Type {
-    /// That of a value, if a parameter can have it.
+    /// Returns the type of a JSON value, or `None` if a parameter cannot hold it.
     pub fn of(value: &Value) -> Option<Self> {
         Some(match value {
             Value::String(_) => Self::String,
@@ -170,6 +199,7 @@ impl Type {
     }
 }
 
+/// Validates steps against the names that their pipeline declares.
 struct Known<'a> {
     steps: BTreeMap<&'a str, &'a Step>,
     parameters: &'a [Parameter],
@@ -182,7 +212,8 @@ impl Known<'_> {
         self.steps.get(name).copied().ok_or_else(missing)
     }
 
-    /// The step with all that it waits for, and with the addresses of the property files that it reads.
+    /// Validates a step, and returns it with all dependencies listed and property files replaced by
+    /// their URIs.
     fn complete(&self, step: &Step) -> Result<Step, String> {
         let (mut action, mut each) = (json!(step.action), json!(step.each));
         let mut after: BTreeSet<String> = step.after.iter().cloned().collect();
@@ -195,6 +226,7 @@ impl Known<'_> {
                 self.insert_files(value);
             }
         }
+
         if let Some(branch) = &step.branch {
             if !matches!(self.step(&branch.step)?.action, StepAction::Condition(_)) {
                 return Err(format!(
@@ -205,6 +237,7 @@ impl Known<'_> {
             after.insert(branch.step.clone());
         }
         after.iter().try_for_each(|name| self.step(name).map(drop))?;
+
         let mut action: StepAction =
             api::json::convert(&action).map_err(|error| error.to_string())?;
         match &mut action {
@@ -218,6 +251,7 @@ impl Known<'_> {
             }
             _ => {}
         }
+
         if step.each.is_some() && !step.files.is_empty() {
             return Err("a step with `each` cannot have files: let a later step read them".into());
         }
@@ -229,6 +263,7 @@ impl Known<'_> {
         {
             return Err("expected at least one attempt, and a backoff that is not negative".into());
         }
+
         let cache = step.cache.clone().filter(|_| action.can_be_cached());
         let (after, each) = (after.into_iter().collect(), step.each.as_ref().map(|_| each));
         Ok(Step { action, after, each, cache, ..step.clone() })
@@ -253,7 +288,7 @@ impl Known<'_> {
         }
     }
 
-    /// Replaces `Steps.S.PropertyFiles.NAME` by the expression for that address.
+    /// Replaces `Steps.S.PropertyFiles.NAME` with the expression for that file's URI.
     fn insert_files(&self, value: &mut Value) {
         if let Ok(Some(Expression::Get(Get { root: Root::Steps, name, path }))) =
             Expression::of(value)
@@ -263,6 +298,7 @@ impl Known<'_> {
         {
             return value.clone_from(address);
         }
+
         match value {
             Value::Object(members) => members.values_mut().for_each(|it| self.insert_files(it)),
             Value::Array(elements) => elements.iter_mut().for_each(|it| self.insert_files(it)),
@@ -270,7 +306,7 @@ impl Known<'_> {
         }
     }
 
-    /// `None`: only a run can tell.
+    /// Returns the static type of a value or expression, or `None` if it is only known at run time.
     fn type_of(&self, value: &Value) -> Option<Type> {
         match Expression::of(value).ok()? {
             None => Type::of(value),
@@ -299,7 +335,9 @@ impl Known<'_> {
                 return found.map_or(Ok(()), wrong);
             }
         };
-        // A value that it could have. A text from elsewhere can be anything.
+
+        // Picks a sample value of the operand's type. A string expression has none, because it
+        // could hold anything.
         let example = |value: &Value| match self.type_of(value)? {
             _ if !value.is_object() => Some(value.clone()),
             Type::String => None,
@@ -307,12 +345,13 @@ impl Known<'_> {
             Type::Boolean => Some(json!(true)),
             Type::List => Some(json!([])),
         };
-        let examples = match (example(left), example(right)) {
+        let (left_example, right_example) = match (example(left), example(right)) {
             (Some(left), Some(right)) => (left, right),
-            (Some(one), None) | (None, Some(one)) => (one.clone(), one),
+            (Some(sample), None) | (None, Some(sample)) => (sample.clone(), sample),
             (None, None) => return Ok(()),
         };
-        operator.holds(&examples.0, &examples.1).map(drop).map_err(|_| {
+
+        operator.holds(&left_example, &right_example).map(drop).map_err(|_| {
             let side = |value: &Value| match self.type_of(value) {
                 Some(found) if value.is_object() => found.noun().split(',').take(1).collect(),
                 None if value.is_object() => "a value".to_owned(),
@@ -324,14 +363,16 @@ impl Known<'_> {
     }
 }
 
-/// Each step after those that it waits for, and otherwise in their order.
-fn sorted(steps: Vec<Step>) -> Result<Vec<Step>, String> {
+/// Sorts steps so that each follows its dependencies, otherwise keeping their order. Fails on a
+/// cycle.
+fn sorted(steps: Vec<Step>) -> Result<Vec<Step>, PipelineError> {
     let place: BTreeMap<&str, usize> =
         steps.iter().enumerate().map(|(at, step)| (step.name.as_str(), at)).collect();
     let before = |at: usize| steps[at].after.iter().map(|name| place[name.as_str()]);
     let mut waits: Vec<usize> = steps.iter().map(|step| step.after.len()).collect();
     let mut followers = vec![Vec::new(); steps.len()];
     (0..steps.len()).for_each(|at| before(at).for_each(|first| followers[first].push(at)));
+
     let mut ready: BTreeSet<usize> = (0..steps.len()).filter(|at| waits[*at] == 0).collect();
     let mut order = Vec::new();
     while let Some(at) = ready.pop_first() {
@@ -341,17 +382,14 @@ fn sorted(steps: Vec<Step>) -> Result<Vec<Step>, String> {
             ready.extend((waits[*follower] == 0).then_some(*follower));
         }
     }
-    // Each step that is left waits for another one of them.
+
+    // Every remaining step depends on another remaining step, so following them leads to a cycle.
     let (mut way, mut next) = (Vec::new(), waits.iter().position(|waits| *waits > 0));
     while let Some(at) = next {
         if let Some(first) = way.iter().position(|seen| *seen == at) {
             let names = way[first..].iter().skip(1).take(20).chain([&at]);
             let names: Vec<_> = names.map(|at| format!("`{}`", steps[*at].name)).collect();
-            return Err(format!(
-                "its steps form a cycle: `{}` waits for {}",
-                steps[at].name,
-                names.join(", which waits for ")
-            ));
+            return Err(PipelineError::Cycle { step: steps[at].name.clone(), dependencies: names });
         }
         way.push(at);
         next = before(at).find(|first| waits[*first] > 0);
@@ -360,7 +398,7 @@ fn sorted(steps: Vec<Step>) -> Result<Vec<Step>, String> {
 }
 
 impl<A> Definition<A> {
-    /// The steps that these wait for, directly or not.
+    /// Returns the direct and indirect dependencies of `steps`.
     pub fn before<'a>(&'a self, steps: &[String]) -> BTreeSet<&'a str> {
         let mut found = BTreeSet::new();
         for step in self.steps.iter().rev() {

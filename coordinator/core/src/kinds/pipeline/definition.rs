@@ -1,4 +1,5 @@
-//! What a pipeline consists of. `pipeline.toml` and SageMaker's definition are both translated to this.
+//! The pipeline definition. Both `pipeline.toml` and SageMaker definitions are translated to these
+//! types.
 //!
 //! Every [`Value`] in a step may contain [expressions](super::expression).
 
@@ -9,25 +10,27 @@ use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Steps and their parameters. The engine reads it with raw JSON as `A`, and parses only the actions that it needs.
+/// A pipeline's steps and parameters. The engine uses raw JSON for `A`, so that it parses only the
+/// actions that it needs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Definition<A = StepAction> {
     /// The values that each run can choose.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<Parameter>,
-    /// In any order. The leader sorts them, so that each follows those that it waits for.
+    /// The steps, in any order. The leader sorts them so that each follows its dependencies.
     pub steps: Vec<Step<A>>,
-    /// Most steps that run at the same time.
+    /// Maximum number of steps that run at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parallel: Option<u32>,
-    /// The address below which the output folders of commands are published, as `RUN/STEP`.
+    /// The URI under which commands' output folders are published, as `RUN/STEP`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outputs: Option<String>,
-    /// The copies of folders that its steps need.
+    /// The uploaded source folders that the steps need.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<SourceId>,
-    /// Files and folders in these copies that are no code for the cache, such as the pipeline's own file.
+    /// Paths in the source folders that the cache does not count as code, such as the pipeline file
+    /// itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_code: Vec<String>,
     /// [`shell`](api::spec::command::CommandSpec::shell) of all commands without an environment of their own.
@@ -37,8 +40,15 @@ pub struct Definition<A = StepAction> {
 
 impl<A> Default for Definition<A> {
     fn default() -> Self {
-        let (parameters, steps, parallel, outputs, sources, not_code, shell) = Default::default();
-        Self { parameters, steps, parallel, outputs, sources, not_code, shell }
+        Self {
+            parameters: Vec::new(),
+            steps: Vec::new(),
+            parallel: None,
+            outputs: None,
+            sources: Vec::new(),
+            not_code: Vec::new(),
+            shell: BTreeMap::new(),
+        }
     }
 }
 
@@ -46,15 +56,15 @@ impl<A> Default for Definition<A> {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Parameter {
-    /// Its name.
+    /// The parameter's name.
     pub name: String,
-    /// Its type.
+    /// The parameter's type.
     #[serde(rename = "type")]
     pub of: Type,
-    /// Absent: each run must give a value.
+    /// The default value. `None` if every run must provide one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default: Option<Value>,
-    /// The only values that are allowed; empty: all.
+    /// The allowed values. Empty allows any value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub choices: Vec<Value>,
 }
@@ -71,49 +81,62 @@ pub enum Type {
     List,
 }
 
-/// One step.
+/// One step of a pipeline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step<A = StepAction> {
     /// 1 to 64 letters, digits, `-` and `_`.
     pub name: String,
-    /// What it does.
+    /// The action that the step performs.
     pub action: A,
-    /// The steps that must have succeeded. The leader adds those that its expressions and its branch name.
+    /// The steps that must succeed first. The leader adds those named by the step's expressions and
+    /// branch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
-    /// It is skipped unless a condition has this outcome, and so are the steps after it.
+    /// If set, this step and its dependents are skipped unless a condition step has this outcome.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub branch: Option<Branch>,
     /// A list. The step runs once for each element, which is `{"Get": "Item"}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<Value>,
-    /// The addresses of its JSON files, which become its properties `PropertyFiles.NAME`. They may use its other properties.
+    /// The URIs of the step's JSON files, exposed as `PropertyFiles.NAME`. The URIs may use the
+    /// step's other properties.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, Value>,
-    /// Absent: it always runs. Only for steps whose records the run owns.
+    /// The cache policy. `None` if the step always runs. Applies only to steps whose records the
+    /// run owns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<Cache>,
-    /// Absent: it has one attempt.
+    /// The retry policy. `None` means a single attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
-    /// A name for people.
+    /// A display name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub title: String,
-    /// Any text.
+    /// A free-form description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
 }
 
 impl Step {
-    /// A step that waits for nothing but what its expressions name.
+    /// Creates a step that depends only on the steps that its expressions name.
     pub fn new(name: String, action: StepAction) -> Self {
-        let (after, branch, each, files, cache, retry, title, description) = Default::default();
-        Self { name, action, after, branch, each, files, cache, retry, title, description }
+        Self {
+            name,
+            action,
+            after: Vec::new(),
+            branch: None,
+            each: None,
+            files: BTreeMap::new(),
+            cache: None,
+            retry: None,
+            title: String::new(),
+            description: String::new(),
+        }
     }
 }
 
-/// What a step does.
+/// The action that a step performs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StepAction {
@@ -123,42 +146,45 @@ pub enum StepAction {
         kind: String,
         /// A [`Child`](crate::kinds::child::Child). The run gives it a name of its own, unless it is unowned.
         child: Value,
-        /// Whether it outlives the run, as models and endpoints do.
+        /// Whether the record outlives the run, as models and endpoints do.
         #[serde(default, skip_serializing_if = "is_default")]
         is_unowned: bool,
     },
-    /// The same for a request of SageMaker's API. Its properties are the answer to `Describe…`.
+    /// Like `Start`, but creates the record from a SageMaker request. The step's properties are the
+    /// `Describe…` response.
     Request {
-        /// Such as `CreateTrainingJob`.
+        /// The API operation, such as `CreateTrainingJob`.
         operation: String,
-        /// Its members.
+        /// The request's fields.
         arguments: Value,
-        /// The member that gets a name of the run's choice, such as `TrainingJobName`. A value there is the prefix.
+        /// The field that receives a generated name, such as `TrainingJobName`. An existing value
+        /// becomes the prefix.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         name_member: Option<String>,
-        /// Whether it outlives the run.
+        /// Whether the record outlives the run.
         #[serde(default, skip_serializing_if = "is_default")]
         is_unowned: bool,
     },
-    /// Its property `Outcome` says whether all of these hold.
+    /// Sets the step's `Outcome` property to whether all conditions hold.
     Condition(Vec<Condition>),
     /// Fails with this message.
     Fail(Value),
-    /// Waits for an [`Answer`](super::answer::Answer) to its token. Its properties are `OutputParameters.NAME`.
+    /// Waits for a [`CallbackResponse`](super::CallbackResponse) to the step's token. The step's
+    /// properties are `OutputParameters.NAME`.
     Callback {
-        /// What those who answer are told.
+        /// The data shown to the responder.
         #[serde(default, skip_serializing_if = "Value::is_null")]
         arguments: Value,
-        /// The values that the answer must have.
+        /// The values that the response must contain.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         outputs: Vec<Parameter>,
-        /// It fails if no answer has come after this time.
+        /// The step fails if no response arrives within this time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         timeout_ms: Option<u64>,
     },
 }
 
-/// Something that holds or not. Numbers are compared as numbers, also with texts that are numbers.
+/// A boolean test. Numbers are compared numerically, even against numeric strings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Condition {
@@ -166,9 +192,9 @@ pub enum Condition {
     Compare(Value, Operator, Value),
     /// A value is an element of a list.
     In(Value, Value),
-    /// The opposite.
+    /// The negation of a condition.
     Not(Box<Condition>),
-    /// At least one holds.
+    /// At least one of the conditions holds.
     Or(Vec<Condition>),
 }
 
@@ -188,42 +214,43 @@ pub enum Operator {
     LessOrEqual,
 }
 
-/// One side of a condition.
+/// The "if" or "else" branch of a condition step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Branch {
     /// The step with the condition.
     pub step: String,
-    /// True: its "if" side; false: its "else" side.
+    /// `true` for the "if" branch, `false` for the "else" branch.
     pub outcome: bool,
 }
 
-/// When an earlier result of a step is used again.
+/// When a step's earlier result can be reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Cache {
     /// Older results are not used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expire_ms: Option<u64>,
-    /// The files and folders that are its code; absent: the whole folder that was sent along.
+    /// The files and folders that count as the step's code. `None` means the whole source folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<Vec<String>>,
 }
 
-/// When a step that has failed starts again.
+/// When a failed step is retried.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Retry {
-    /// Most attempts, including the first.
+    /// Maximum number of attempts, including the first.
     pub attempts: u32,
-    /// The pause before the second attempt.
+    /// The delay before the second attempt.
     pub interval_ms: u64,
-    /// Each further pause is so many times longer.
+    /// The factor by which each further delay grows.
     pub backoff: f64,
     /// No attempt begins later than this after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expire_ms: Option<u64>,
-    /// Not if its program has ended with an exit code, or its request was refused. SageMaker's policies are like this.
+    /// Whether to skip retries when the program exited with a code or the request was refused, as
+    /// SageMaker's policies do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub only_faults: bool,
 }

@@ -1,10 +1,12 @@
-//! Moves a run on: which steps begin, and when the run ends.
+//! The pipeline engine: decides which steps of a run start, and when the run ends.
 //!
-//! Invariant: the record of a step is created in the transaction that notes it in the run's status, so no step starts
-//! twice, whoever leads. Tasks only read, or write the cache.
+//! Invariant: a step's record is created in the same transaction that stores it in the run's
+//! status, so no step starts twice, even if the leader changes. Tasks only read data or write the
+//! cache.
 //!
-//! A run has up to thousands of steps, and is looked at whenever one of them changes. So its definition is a record of its
-//! own that is written once, only the actions of steps that move are parsed, and only children that changed are read.
+//! A run can have thousands of steps and is reconciled whenever one changes. So its definition is a
+//! separate record that is written once, actions are parsed only for steps that progress, and only
+//! changed children are read.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +35,7 @@ use crate::transaction::RecordKey;
 
 pub(super) type RawStep = Step<Box<RawValue>>;
 
-/// What the engine reads of a run's copy of its pipeline.
+/// The fields that the engine reads from a run's snapshot of its pipeline.
 #[derive(Deserialize)]
 pub(super) struct Copied {
     pub(super) definition: Definition<Box<RawValue>>,
@@ -42,7 +44,7 @@ pub(super) struct Copied {
     pub(super) sender: Option<Sender>,
 }
 
-/// A step, or one element of it.
+/// A step, or one element of an `each` step.
 #[derive(Clone)]
 pub(super) struct Unit<'a> {
     pub(super) step: &'a RawStep,
@@ -50,7 +52,7 @@ pub(super) struct Unit<'a> {
     pub(super) item: Option<Value>,
 }
 
-/// One look at a run.
+/// The state of one reconcile pass over a run.
 pub(super) struct Engine<'a> {
     pub(super) id: &'a str,
     pub(super) spec: &'a RunSpec,
@@ -60,10 +62,10 @@ pub(super) struct Engine<'a> {
     pub(super) status: &'a mut RunStatus,
     pub(super) is_stopping: bool,
     pub(super) changed: BTreeSet<&'a RecordKey>,
-    /// The steps for which tasks run or have ended.
+    /// The steps that have running or finished tasks.
     pub(super) busy: BTreeSet<&'a str>,
     pub(super) tasks: RefCell<Vec<Task>>,
-    /// With the steps whose records they create.
+    /// The planned actions, each with the step whose record it creates.
     pub(super) actions: Vec<(Unit<'a>, Action)>,
     pub(super) action_bytes: usize,
 }
@@ -73,6 +75,7 @@ pub(super) fn reconcile(run: &mut RecordOf<PipelineRun>, view: &View<'_>) -> Pla
     struct Stored {
         spec: Copied,
     }
+
     if run.desired == Desired::Deleted {
         if run.status.ended_ms.is_none() {
             (run.status.phase, run.status.reason) = (Phase::Stopping, "deleted".into());
@@ -83,6 +86,7 @@ pub(super) fn reconcile(run: &mut RecordOf<PipelineRun>, view: &View<'_>) -> Pla
     if run.status.ended_ms.is_some() {
         return Plan::default();
     }
+
     let Some(Stored { spec: copy }) = view.get(KIND_PIPELINE_COPY, &run.id) else {
         return copy_pipeline(run, view);
     };
@@ -104,7 +108,7 @@ pub(super) fn reconcile(run: &mut RecordOf<PipelineRun>, view: &View<'_>) -> Pla
     engine.plan()
 }
 
-/// The first plan of a run.
+/// Plans a run's first action: taking a snapshot of its pipeline.
 fn copy_pipeline(run: &mut RecordOf<PipelineRun>, view: &View<'_>) -> Plan {
     let found = view.get::<RecordOf<Pipeline>>(KIND_PIPELINE, run.spec.pipeline.as_str());
     let found = found.filter(|found| Some(found.revision) == run.spec.revision);
@@ -132,13 +136,15 @@ impl<'a> Engine<'a> {
                 self.units(step).iter().for_each(|unit| self.observe(unit));
             }
         }
-        // Before any step begins, it must be known whether one has failed, and how many run.
+
+        // Failures and the number of running steps must be known before any step starts.
         steps.iter().for_each(|step| self.sum_up(step));
         let covered = self.take_lookups();
         let limit = self.spec.parallel.or(self.copy.definition.parallel).unwrap_or(u32::MAX);
         let running = self.leaves().filter(|(_, it)| it.state == StepState::Running).count();
         let mut room = (limit as usize).saturating_sub(running);
         let (mut unknown, mut is_over) = (Vec::new(), self.is_stopping || self.failure().is_some());
+
         for step in steps {
             if is_over || !self.is_ready(step) {
                 continue;
@@ -152,6 +158,7 @@ impl<'a> Engine<'a> {
                 if !is_due || is_over {
                     continue;
                 }
+
                 if step.cache.is_some() && status.is_none_or(|it| it.cache.is_empty()) {
                     unknown.extend((!covered.contains(unit.name.as_str())).then_some(unit));
                     continue;
@@ -162,11 +169,13 @@ impl<'a> Engine<'a> {
             self.sum_up(step);
             is_over |= self.state(&step.name) == StepState::Failed;
         }
+
         if !is_over {
             self.look_up(unknown);
         }
         self.take_refusal();
         self.conclude();
+
         let due = self.status.steps.values().filter_map(|step| step.due_ms);
         let wake = due.filter(|due| *due > self.view.now.0).min().map(Millis);
         let actions = self.actions.into_iter().map(|(_, action)| action).collect();
@@ -182,11 +191,12 @@ impl<'a> Engine<'a> {
         self.status.steps.entry(name.to_owned()).or_default()
     }
 
-    /// The step itself, or its elements as far as they are known.
+    /// Returns the step itself or, for an `each` step, the elements known so far.
     pub(super) fn units(&self, step: &'a RawStep) -> Vec<Unit<'a>> {
         if step.each.is_none() {
             return vec![Unit { step, name: step.name.clone(), item: None }];
         }
+
         let items =
             self.status.steps.get(&step.name).and_then(StepStatus::list).unwrap_or_default();
         let unit = |(index, item): (usize, &Value)| Unit {
@@ -197,23 +207,26 @@ impl<'a> Engine<'a> {
         items.iter().enumerate().map(unit).collect()
     }
 
-    /// The steps and elements with a status, without the steps that consist of elements.
+    /// Returns the statuses of plain steps and elements, leaving out `each` steps that have
+    /// elements.
     fn leaves(&self) -> impl Iterator<Item = (&String, &StepStatus)> {
         self.status.steps.iter().filter(|(_, it)| it.list().is_none_or(<[_]>::is_empty))
     }
 
-    /// The step that has failed first.
+    /// Returns the step that failed first.
     fn failure(&self) -> Option<(&String, &StepStatus)> {
         let failed = self.leaves().filter(|(_, step)| step.state == StepState::Failed);
         failed.min_by_key(|(_, step)| step.ended_ms)
     }
 
-    /// Whether a step or its elements may begin. Skips it, or finds its list, if it is time for that.
+    /// Returns whether a step or its elements may start. Also skips the step or resolves its `each`
+    /// list when that is due.
     fn is_ready(&mut self, step: &'a RawStep) -> bool {
         match self.state(&step.name) {
             StepState::Pending => {}
             state => return !state.is_over(),
         }
+
         let skipped = step.after.iter().find(|name| self.state(name) == StepState::Skipped);
         let other_side = step.branch.as_ref().filter(|branch| {
             let condition = self.status.steps.get(&branch.step);
@@ -228,6 +241,7 @@ impl<'a> Engine<'a> {
             *self.step(&step.name) = StepStatus { state, reason, ..StepStatus::default() };
             return false;
         }
+
         if !step.after.iter().all(|name| self.state(name).is_success()) {
             return false;
         }
@@ -245,10 +259,11 @@ impl<'a> Engine<'a> {
     }
 
     fn list_of(&self, step: &'a RawStep, each: &Value) -> Result<Value, Unresolved> {
-        // A retry keeps the list to which the results of its elements belong.
+        // A retry keeps the original list, because the elements' results belong to it.
         if let Some(items) = self.status.steps.get(&step.name).and_then(StepStatus::list) {
             return Ok(json!(items));
         }
+
         let unit = Unit { step, name: step.name.clone(), item: None };
         let items = self.in_scope(&unit, "", |scope| scope.resolve(each))?;
         let wrong = || format!("`each` is {}, expected a list", shown(&items));
@@ -258,6 +273,7 @@ impl<'a> Engine<'a> {
                 format!("the run would have {total} steps, expected at most {STEPS_MAX}").into()
             );
         }
+
         self.check_size(&items)?;
         Ok(items)
     }
@@ -275,6 +291,7 @@ impl<'a> Engine<'a> {
             return;
         };
         let (StepState::Running, Some(items)) = (status.state, status.list()) else { return };
+
         let states = || (0..items.len()).map(|index| self.state(&element(&step.name, index)));
         if states().all(StepState::is_success) {
             let is_cached = !items.is_empty() && states().all(|it| it == StepState::Cached);
@@ -283,7 +300,8 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// If the leader has refused the actions: fails the step whose action it was.
+    /// Handles refused actions. A single action fails its step; with several, the run switches to
+    /// starting steps one at a time.
     fn take_refusal(&mut self) {
         let Some(why) = &self.view.refusal else { return };
         let actions = std::mem::take(&mut self.actions);
@@ -296,11 +314,12 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Sets the state of the run.
+    /// Derives the run's phase, reason and progress from its steps.
     fn conclude(&mut self) {
         let now = self.view.now.0;
         let failure =
             self.failure().map(|(name, it)| format!("step `{name}` failed: {}", it.reason));
+
         if failure.is_some() || self.is_stopping {
             let waits =
                 |step: &StepStatus| matches!(step.state, StepState::Waiting | StepState::Retrying);
@@ -309,6 +328,7 @@ impl<'a> Engine<'a> {
                 step.record = None;
             }
         }
+
         let named = |state| {
             let found = self.leaves().filter(move |(_, step)| step.state == state);
             found.map(|(name, _)| name.as_str()).collect::<Vec<_>>()
@@ -317,6 +337,7 @@ impl<'a> Engine<'a> {
         let (done, total) =
             (self.leaves().filter(|(_, it)| it.state.is_over()).count(), self.total());
         let is_complete = done == total && named(StepState::Stopped).is_empty();
+
         let (phase, reason) = match failure {
             _ if self.is_stopping && !running.is_empty() => {
                 (Phase::Stopping, format!("stopping {}", list(&running)))
@@ -343,6 +364,7 @@ impl<'a> Engine<'a> {
                 (Phase::Running, format!("{done} of {total} steps{}", parts.collect::<String>()))
             }
         };
+
         (self.status.phase, self.status.reason) = (phase, clip(&reason));
         (self.status.done, self.status.total) = (done, total);
         if phase.is_terminal() {

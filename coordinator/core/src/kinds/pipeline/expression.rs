@@ -1,10 +1,12 @@
-//! Values that are only known while a pipeline runs. They are written as in SageMaker's definitions, anywhere in JSON:
+//! Pipeline expressions: values that are only known at run time. They use SageMaker's syntax and
+//! can appear anywhere in JSON:
 //!
 //! - `{"Get": "Parameters.NAME"}`, `"Steps.STEP.PATH"`, `"Execution.NAME"` or `"Item"`
-//! - `{"Std:Join": {"On": "/", "Values": […]}}` is a text.
-//! - `{"Std:JsonGet": {"S3Uri": ADDRESS, "Path": "a.b[0]"}}` reads a JSON file. `PropertyFile` means the same as `S3Uri`.
-//! - `{"Std:Address": {"Folder": "/home/me", "Values": […]}}` is ours: the joined values as an absolute address. If the
-//!   first one is a list, there is an address for each element.
+//! - `{"Std:Join": {"On": "/", "Values": […]}}` joins values into a string.
+//! - `{"Std:JsonGet": {"S3Uri": URI, "Path": "a.b[0]"}}` reads a JSON file. `PropertyFile` means
+//!   the same as `S3Uri`.
+//! - `{"Std:Address": {"Folder": "/home/me", "Values": […]}}` is a Cohort extension that joins the
+//!   values into an absolute URI. If the first value is a list, it yields one URI per element.
 //!
 //! A result is never searched for further expressions.
 
@@ -24,18 +26,18 @@ use super::record::StepStatus;
 use crate::kinds::RecordOf;
 use crate::text::quoted;
 
-/// The variables with the name of the step's own record.
+/// The variables that hold the name of the step's own record.
 pub(super) const OWN_NAME: [&str; 3] = ["StepRecordName", "TrainingJobName", "ProcessingJobName"];
-/// The variable with an address that belongs to this attempt of the step.
+/// The variable that holds an output URI unique to this attempt of the step.
 pub const OWN_OUTPUT: &str = "StepOutput";
 /// The variables that every run has.
 pub(super) const VARIABLES: [&str; 5] =
     ["PipelineName", "PipelineExecutionId", "StartDateTime", "CurrentDateTime", "Tags"];
 
-/// What the expressions in one value can make together. A record cannot hold nearly as much.
+/// Maximum total output of the expressions in one value. This is far more than a record can hold.
 const RESOLVED_BYTES_MAX: usize = 16 << 20;
 
-/// Where a value comes from.
+/// The first segment of a `Get` path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "see the module")]
 pub enum Root {
@@ -45,14 +47,14 @@ pub enum Root {
     Item,
 }
 
-/// A `Get`.
+/// A parsed `Get` expression.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Get {
-    /// Its first part.
+    /// The first segment of the path.
     pub root: Root,
     /// The parameter, step or variable; empty for an item.
     pub name: String,
-    /// The way into its value.
+    /// The remaining path into the value.
     pub path: Vec<Part>,
 }
 
@@ -62,6 +64,7 @@ impl Get {
             Some(Part::Name(name)) => Some(name),
             _ => None,
         };
+
         let mut parts = text.parse::<JsonPath>()?.steps().to_vec().into_iter();
         let root = match named(parts.next()).as_deref() {
             Some("Parameters") => Some(Root::Parameters),
@@ -70,6 +73,7 @@ impl Get {
             Some("Item") => Some(Root::Item),
             _ => None,
         };
+
         let name = if root == Some(Root::Item) { Some(String::new()) } else { named(parts.next()) };
         let (root, name) = root.zip(name).ok_or_else(|| {
             format!("{}: expected Parameters.NAME, Steps.NAME.… or Execution.NAME", quoted(text))
@@ -78,22 +82,22 @@ impl Get {
     }
 }
 
-/// The expression that reads a value.
+/// Builds an expression that reads a value.
 pub fn get(path: &str) -> Value {
     json!({ "Get": path })
 }
 
-/// The expression that makes one text of several values.
+/// Builds an expression that concatenates values into a string.
 pub fn join(values: Vec<Value>) -> Value {
     json!({ "Std:Join": { "On": "", "Values": values } })
 }
 
-/// The expression that makes an address of several values. A relative path starts in `folder`.
+/// Builds an expression that concatenates values into a URI. A relative path starts in `folder`.
 pub fn address(folder: &str, values: Vec<Value>) -> Value {
     json!({ "Std:Address": { "Folder": folder, "Values": values } })
 }
 
-/// The expression that reads a value in a JSON file.
+/// Builds an expression that reads a value from a JSON file.
 pub fn json_get(address: Value, path: &str) -> Value {
     json!({ "Std:JsonGet": { "S3Uri": address, "Path": path } })
 }
@@ -106,12 +110,14 @@ pub(super) enum Expression<'a> {
 }
 
 impl<'a> Expression<'a> {
-    /// `None`: it is plain JSON, which may contain expressions.
+    /// Parses a value as an expression. Returns `None` for plain JSON, which may still contain
+    /// expressions.
     pub(super) fn of(value: &'a Value) -> Result<Option<Self>, String> {
         let only = value.as_object().filter(|members| members.len() == 1);
         let Some((name, inner)) = only.and_then(|members| members.iter().next()) else {
             return Ok(None);
         };
+
         let (found, expected) = match name.as_str() {
             "Get" => (inner.as_str().map(Get::parse).transpose()?.map(Self::Get), "a text"),
             "Std:Join" => {
@@ -138,19 +144,20 @@ impl<'a> Expression<'a> {
             }
             _ => return Ok(None),
         };
+
         found.map(Some).ok_or_else(|| format!("`{name}` has {}, expected {expected}", shown(inner)))
     }
 }
 
-/// Whether a value is an expression as a whole, even a malformed one.
+/// Returns whether the value itself is an expression, even a malformed one.
 pub fn is_expression(value: &Value) -> bool {
     !matches!(Expression::of(value), Ok(None))
 }
 
-/// All `Get`s in a value.
+/// Returns all `Get` expressions in a value.
 ///
 /// # Errors
-/// An expression is malformed.
+/// Fails if an expression is malformed.
 pub fn references(value: &Value) -> Result<Vec<Get>, String> {
     let (mut found, mut todo) = (Vec::new(), vec![value]);
     while let Some(value) = todo.pop() {
@@ -164,22 +171,23 @@ pub fn references(value: &Value) -> Result<Vec<Get>, String> {
     Ok(found)
 }
 
-/// A value in a JSON file. It is the input of the work [`READ`](super::cache::READ).
+/// The location of a value in a JSON file: the input of
+/// [`READ_PROPERTY_TASK`](super::cache::READ_PROPERTY_TASK).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InFile {
-    /// The address of the file.
+    /// The URI of the file.
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
-    /// The way to the value.
+    /// The JSON path to the value.
     pub path: String,
 }
 
-/// Why an expression has no value.
+/// Why an expression could not be resolved.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Unresolved {
-    /// This must be read first.
+    /// This value must be read from its file first.
     Needs(InFile),
-    /// It never will.
+    /// The expression can never be resolved, for this reason.
     Wrong(String),
 }
 
@@ -189,7 +197,7 @@ impl From<String> for Unresolved {
     }
 }
 
-/// What all steps of a run can read.
+/// The values that all steps of a run can read.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Context {
     /// `Parameters.NAME`.
@@ -199,7 +207,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// That of a run. `variables`: those of its pipeline.
+    /// Builds the context from a run and its pipeline's `variables`.
     pub fn of(
         run: &RecordOf<PipelineRun>,
         variables: &BTreeMap<String, String>,
@@ -209,6 +217,7 @@ impl Context {
             let time = jiff::Timestamp::from_millisecond(ms as i64).unwrap_or_default();
             json!(format!("{time:.3}"))
         };
+
         let values = [
             json!(run.spec.pipeline),
             json!(run.id),
@@ -216,45 +225,46 @@ impl Context {
             time(now_ms),
             json!(run.tags),
         ];
+
         let more =
             variables.iter().map(|(name, it)| (name.clone(), json!(it.replace("{id}", &run.id))));
         let variables = VARIABLES.map(str::to_owned).into_iter().zip(values).chain(more).collect();
         Self { parameters: run.spec.parameters.clone(), variables }
     }
 
-    /// What can be read without any step or file.
+    /// Returns a scope with no step results or files.
     pub fn scope(&self) -> Scope<'_> {
         static NONE: BTreeMap<String, StepStatus> = BTreeMap::new();
         Scope { context: self, steps: &NONE, item: None, name: "", output: "", read: &|_| None }
     }
 }
 
-/// What one step can read.
+/// The values that one step's expressions can read.
 pub struct Scope<'a> {
-    /// The values of the run.
+    /// The run's parameters and variables.
     pub context: &'a Context,
-    /// The steps before it.
+    /// The statuses of earlier steps.
     pub steps: &'a BTreeMap<String, StepStatus>,
-    /// Its element of a list.
+    /// The list element, for an `each` step.
     pub item: Option<&'a Value>,
-    /// The name of its record.
+    /// The name of the step's record.
     pub name: &'a str,
-    /// Its own address.
+    /// The step's output URI.
     pub output: &'a str,
-    /// What has been read from files.
+    /// Returns a value from a file, or `None` if it has not been read yet.
     pub read: &'a dyn Fn(&InFile) -> Option<Result<Value, String>>,
 }
 
 impl Scope<'_> {
-    /// The same JSON with values in the place of expressions.
+    /// Returns the JSON with every expression replaced by its value.
     ///
     /// # Errors
-    /// See [`Unresolved`].
+    /// See [`ResolveError`].
     pub fn resolve(&self, value: &Value) -> Result<Value, Unresolved> {
         self.resolve_within(value, &Cell::new(RESOLVED_BYTES_MAX))
     }
 
-    /// `left`: the bytes that expressions may still make.
+    /// Resolves `value`, subtracting the size of each expression's output from `byte_budget`.
     fn resolve_within(&self, value: &Value, left: &Cell<usize>) -> Result<Value, Unresolved> {
         let resolve = |value: &Value| self.resolve_within(value, left);
         let all = |values: &[Value]| values.iter().map(resolve).collect::<Result<Vec<_>, _>>();
@@ -265,6 +275,7 @@ impl Scope<'_> {
             })
         };
         let counted = |value: Value| spend(value.to_string().len()).map(|()| value);
+
         Ok(match (Expression::of(value)?, value) {
             (Some(Expression::Get(get)), _) => counted(self.get(&get)?)?,
             (Some(Expression::Join(on, values)), _) => {
@@ -309,6 +320,7 @@ impl Scope<'_> {
             let status = self.steps.get(name).filter(|status| status.state.is_success());
             at(&format!("the result of step `{name}`"), status.map(|status| &status.properties))
         };
+
         match root {
             Root::Parameters => {
                 at(&format!("parameter `{name}`"), self.context.parameters.get(name))
@@ -324,7 +336,7 @@ impl Scope<'_> {
         }
     }
 
-    /// Whether a condition holds, and the condition with its values.
+    /// Returns whether a condition holds, and the condition formatted with its resolved values.
     pub(super) fn test(&self, condition: &Condition) -> Result<(bool, String), Unresolved> {
         Ok(match condition {
             Condition::Compare(left, operator, right) => {
@@ -363,11 +375,13 @@ impl Scope<'_> {
 }
 
 impl Operator {
-    /// Values that cannot be compared are an error, so that no branch is taken by mistake.
+    /// Applies the operator. Incomparable values are an error, so that no branch is taken by
+    /// mistake.
     pub(super) fn holds(self, left: &Value, right: &Value) -> Result<bool, String> {
         let whole = |value: &Value| value.as_i64().or_else(|| value.as_str()?.parse().ok());
         let truth = |value: &Value| text(value).to_lowercase().parse::<bool>().ok();
         let is_equality = self == Self::Equal;
+
         let order = match (left, right) {
             (Value::String(left), Value::String(right)) if is_equality => Some(left.cmp(right)),
             (Value::Bool(_), _) | (_, Value::Bool(_)) if is_equality => {
@@ -383,6 +397,7 @@ impl Operator {
             let expected = if is_equality { "values of the same type" } else { "numbers" };
             format!("cannot compare {} with {}: expected {expected}", shown(left), shown(right))
         })?;
+
         Ok(match self {
             Self::Equal => order.is_eq(),
             Self::Greater => order.is_gt(),
@@ -393,18 +408,18 @@ impl Operator {
     }
 }
 
-/// A finite number, also in a text.
+/// Reads a finite number from a JSON number or numeric string.
 pub(super) fn number(value: &Value) -> Option<f64> {
     let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
     number.filter(|number| number.is_finite())
 }
 
-/// A text as it is, and anything else as JSON.
+/// Returns a string unchanged, and any other value as JSON.
 pub fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// The beginning of a value, for a message.
+/// Formats a value as truncated JSON for a message.
 pub(super) fn shown(value: &Value) -> String {
     let json = value.to_string();
     let start = &json[..json.floor_char_boundary(80)];
@@ -420,6 +435,7 @@ mod tests {
         let (long, many) = ("a".repeat(1 << 18), |value: Value| vec![value; 50_000]);
         let context =
             Context { parameters: [("long".into(), json!(long))].into(), ..Context::default() };
+
         for value in [
             json!({ "Std:Join": { "On": long, "Values": many(json!(1)) } }),
             json!(many(get("Parameters.long"))),

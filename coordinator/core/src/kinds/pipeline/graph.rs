@@ -5,26 +5,26 @@ use serde::Serialize;
 use super::definition::{Branch, Definition, Step, StepAction};
 use super::record::{RunStatus, StepStatus};
 
-/// A step, as it is shown.
+/// A step as it is displayed.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Node {
-    /// Its name, or `NAME[INDEX]` for an element.
+    /// The step's name, or `NAME[INDEX]` for an element.
     pub name: String,
-    /// What it does, such as `command`, `tuning`, `training` or `condition`.
+    /// The type of step, such as `command`, `tuning`, `training` or `condition`.
     pub kind: String,
-    /// The steps from which an edge leads to it.
+    /// The steps that this step depends on.
     pub after: Vec<String>,
-    /// The one of these edges that is a side of a condition.
+    /// The condition branch that the step is on, if any.
     pub branch: Option<Branch>,
-    /// The length of the longest path to it.
+    /// The length of the longest path to this step.
     pub depth: usize,
-    /// Its state. Without a run, it is pending.
+    /// The step's status, which is pending if there is no run.
     pub status: StepStatus,
-    /// If it runs once for each element of a list: those, as soon as the list is known.
+    /// The elements of an `each` step, once its list is known.
     pub elements: Vec<Node>,
 }
 
-/// The steps of a saved definition, each after those that it waits for.
+/// Returns the steps of a saved definition in dependency order.
 pub fn graph(definition: &Definition, run: Option<&RunStatus>) -> Vec<Node> {
     let status = |name: &str| run.and_then(|run| run.steps.get(name)).cloned().unwrap_or_default();
     let mut depths = std::collections::BTreeMap::new();
@@ -32,6 +32,7 @@ pub fn graph(definition: &Definition, run: Option<&RunStatus>) -> Vec<Node> {
         let before = step.after.iter().filter_map(|name| depths.get(name));
         let depth = before.max().map_or(0, |depth| depth + 1);
         depths.insert(&step.name, depth);
+
         let node = |name: String| Node {
             kind: kind(&step.action),
             after: step.after.clone(),
@@ -41,6 +42,7 @@ pub fn graph(definition: &Definition, run: Option<&RunStatus>) -> Vec<Node> {
             elements: Vec::new(),
             name,
         };
+
         let whole = node(step.name.clone());
         let elements =
             (0..whole.status.list().map_or(0, <[_]>::len)).map(|at| node(element(&step.name, at)));
@@ -49,7 +51,7 @@ pub fn graph(definition: &Definition, run: Option<&RunStatus>) -> Vec<Node> {
     nodes.collect()
 }
 
-/// The name of an element of a step with `each`.
+/// Returns the name of one element of an `each` step.
 pub fn element(step: &str, index: usize) -> String {
     format!("{step}[{index}]")
 }

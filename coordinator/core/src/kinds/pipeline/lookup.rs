@@ -1,4 +1,4 @@
-//! Asks the cache for the steps that are ready, and takes its answers.
+//! Starts cache lookups for the steps that are ready, and applies their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,15 +18,16 @@ use crate::kinds::function::{self, Function};
 use crate::kinds::model::{self, Approval, Model};
 use crate::kinds::{Kind, RecordOf, image};
 
-/// The members of a request whose names stand for files that can change: a model, the baselines of a group, and a function.
+/// Request fields whose names stand for files that can change: a model, a group's baselines, and a
+/// function.
 const NAMES: [&str; 3] = ["ModelName", "ModelPackageGroupName", "FunctionName"];
-/// The members that name an image, or have its `name`.
+/// Fields that hold an image name, or an object with a `name`.
 const IMAGES: [&str; 4] = ["image", "Image", "ImageUri", "TrainingImage"];
-/// The names of these tasks begin with it, and go on with their steps. No step has such a name.
+/// A lookup task's name is this prefix followed by its step names. No step name can start this way.
 const TASK: &str = "(cache) ";
 
 impl<'a> Engine<'a> {
-    /// Takes the results of the tasks that have ended. Returns the steps that the others are about.
+    /// Applies the results of finished lookups. Returns the steps whose lookups are still running.
     pub(super) fn take_lookups(&mut self) -> BTreeSet<&'a str> {
         let (view, mut covered) = (self.view, BTreeSet::new());
         for task in view.tasks().filter(|_| !self.is_stopping).collect::<Vec<_>>() {
@@ -36,16 +37,18 @@ impl<'a> Engine<'a> {
                 self.tasks.borrow_mut().push(LOOK_UP.started(task));
                 continue;
             };
+
             let failed = |why: String| {
                 let miss =
                     |name: &str| Found { name: name.into(), inputs: None, entry: Err(why.clone()) };
                 names.split(' ').map(miss).collect()
             };
+
             let steps: BTreeMap<_, _> =
                 self.copy.definition.steps.iter().map(|it| (&*it.name, it)).collect();
             for found in found.unwrap_or_else(failed) {
                 let step = steps.get(found.name.split('[').next().unwrap_or_default());
-                // Not so if the leader has not accepted a hit before it.
+                // A dependency may not have succeeded, if the leader rejected its cache hit.
                 if step.is_some_and(|step| step.after.iter().all(|it| self.state(it).is_success()))
                     && self.state(&found.name) == StepState::Pending
                 {
@@ -75,12 +78,13 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Checks what only the leader knows about a hit.
+    /// Validates a cache hit against the model records, which only the leader can read.
     fn accept(&self, entry: CacheEntry) -> Result<CacheEntry, String> {
         let made = entry.properties["model"].as_str();
         if let Some(model) = made.filter(|model| self.version_of(model).is_empty()) {
             return Err(format!("its model `{model}` was deleted"));
         }
+
         let needs_approval = [KIND_TRANSFORM, Analysis::NAME].contains(&entry.record.kind.as_str());
         for (name, version) in &entry.inputs.models {
             if self.version_of(name) != *version {
@@ -90,6 +94,7 @@ impl<'a> Engine<'a> {
                 model::check_approved(self.view.records(), &found).map_err(|it| it.to_string())?;
             }
         }
+
         self.check_size(&entry.properties).map(|()| entry)
     }
 
@@ -99,7 +104,8 @@ impl<'a> Engine<'a> {
         model::find(self.view.records(), &(name.to_lowercase() + alias)).ok()
     }
 
-    /// The version that the name of a model means now, or nothing. An id alone can be used again after a deletion.
+    /// Identifies the version that a model name resolves to, or returns an empty string. Includes
+    /// the creation time, because ids can be reused after a deletion.
     pub(super) fn version_of(&self, name: &str) -> String {
         let is_usable = |it: &RecordOf<Model>| {
             it.desired != Desired::Deleted && !matches!(model::state(it), model::State::Failed(_))
@@ -108,64 +114,73 @@ impl<'a> Engine<'a> {
         found.map(|it| format!("{} {}", it.id, it.created_ms)).unwrap_or_default()
     }
 
-    /// What the [`NAMES`] of a request mean now. The cache reads the files at the addresses in it.
+    /// Resolves the [`INDIRECT_FIELDS`] of a request. The cache reads the files at the URIs in the
+    /// result.
     fn meant(&self, unit: &Unit<'_>, action: &Value) -> Result<Vec<Value>, String> {
         let (steps, item) = (&self.status.steps, unit.item.as_ref());
         let scope = Scope { steps, item, ..self.context.scope() };
         let meant = |(key, name): (&str, &Value)| {
             let unknown = |_| format!("its {key} is not known before it begins");
             let name = text(&scope.resolve(name).map_err(unknown)?);
-            if key == NAMES[2] {
+            if key == "FunctionName" {
                 let id = function::name_of(&name);
                 let found = self.view.get::<RecordOf<Function>>(Function::NAME, id.as_str());
                 return Ok(json!(found.map(|it| it.spec.request)));
             }
+
             let name = name.to_lowercase();
             let own =
                 |name: api::Name| crate::names::claim_own(self.view.records(), KIND_MODEL, &name);
             let name = name.parse().map(own).map_or(name.clone(), String::from);
             let versions: Vec<RecordOf<Model>> = self.view.list(KIND_MODEL, &format!("{name}:"));
-            if key == NAMES[0] {
+            if key == "ModelName" {
                 // A model with a source gets a new version when its data have changed.
                 let spec = model::of_sagemaker(&versions).map(|it| &it.spec);
-                let request = spec.and_then(|it| it.source.as_ref()).map(|it| &it.request);
+                let source = spec.and_then(|spec| spec.source.as_ref());
+                let request = source.map(|source| &source.request);
                 return Ok(json!([request, spec.map(|it| &it.from)]));
             }
+
             let approved = versions.iter().filter(|it| model::approval(it) == Approval::Approved);
             let newest = approved.max_by_key(|it| model::id(it).version);
             let details = newest.iter().flat_map(|it| &it.spec.about.details);
             let baselines = details.filter(|(name, _)| name.ends_with("DriftCheckBaselines"));
             Ok(baselines.map(|(_, it)| it.clone()).collect::<Value>())
         };
+
         members_in(&action["request"], &NAMES).into_iter().map(meant).collect()
     }
 
-    /// The same with the digests of the kept images in which the step and its models run.
+    /// Like `resolve_names`, plus the digests of the cluster-hosted images in which the step and
+    /// its models run.
     fn meant_with_images(&self, unit: &Unit<'_>, action: &Value) -> Result<Vec<Value>, String> {
         let mut meant = self.meant(unit, action)?;
         let records = self.view.records();
         if records.live(image::Image::NAME, "").next().is_none() {
             return Ok(meant);
         }
+
         let scope =
             Scope { steps: &self.status.steps, item: unit.item.as_ref(), ..self.context.scope() };
         let resolved = |name: &Value| {
             let unknown = |_| "its image is not known before it begins".to_owned();
             scope.resolve(name).map(|it| text(&it)).map_err(unknown)
         };
+
         // A model of an earlier step does not exist yet. That step has the image in its own key.
         let models =
             members_in(action, &MODELS).into_iter().filter_map(|(_, it)| resolved(it).ok());
         let models = Vec::from_iter(models.filter_map(|name| self.model(&name)).map(|it| it.spec));
+
         let all = json!([action, meant, models]);
-        for (_, named) in members_in(&all, &IMAGES).into_iter().filter(|it| !it.1.is_null()) {
-            let name = resolved(named.get("name").unwrap_or(named))?;
+        for (_, field) in members_in(&all, &IMAGES).into_iter().filter(|(_, field)| !field.is_null()) {
+            let name = resolved(field.get("name").unwrap_or(field))?;
             meant.extend(image::resolve(records, &name).map(|it| json!({ KEPT: [name, it] })));
         }
         Ok(meant)
     }
 
-    /// Whether the names in a request still mean what they meant when it was looked up.
+    /// Returns whether the names in a request still resolve as they did at lookup time.
     pub(super) fn means_the_same(&self, unit: &Unit<'_>, inputs: &Inputs) -> bool {
         inputs.meant.is_empty()
             || self
@@ -177,6 +192,7 @@ impl<'a> Engine<'a> {
         let (step, action) = (unit.step, action_of(unit.step));
         let read = [&action].into_iter().chain(&step.each).flat_map(references).flatten();
         let read = BTreeSet::from_iter(read.filter(|it| it.root == Root::Steps).map(|it| it.name));
+
         Candidate {
             after: step.after.clone(),
             only_after: step.after.iter().filter(|it| !read.contains(*it)).cloned().collect(),
@@ -188,14 +204,17 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Starts one task for these steps.
+    /// Starts one lookup task for these steps and for dependents that may also be hits.
     pub(super) fn look_up(&mut self, mut units: Vec<Unit<'a>>) {
         if units.is_empty() {
             return;
         }
+
         let names: Vec<&str> = units.iter().map(|unit| unit.name.as_str()).collect();
         let name = format!("{TASK}{}", names.join(" "));
-        // Right after a step that has run, a hit is unlikely, and the steps behind it would be sent in vain.
+
+        // A hit is unlikely right after a step that actually ran, so such a step's dependents are
+        // not included.
         let has_run = |name: &String| self.state(name) == StepState::Succeeded;
         let hopeful = units.iter().filter(|unit| !unit.step.after.iter().any(has_run));
         let mut reached: BTreeSet<&str> = hopeful.map(|unit| unit.step.name.as_str()).collect();
@@ -206,6 +225,7 @@ impl<'a> Engine<'a> {
                 units.push(Unit { step, name: step.name.clone(), item: None });
             }
         }
+
         let needed: BTreeSet<&String> = units.iter().flat_map(|unit| &unit.step.after).collect();
         let mut before = BTreeMap::new();
         for (name, status) in
@@ -217,6 +237,7 @@ impl<'a> Engine<'a> {
             before.extend(elements.chain([name.clone()]).filter_map(with_status));
         }
         before.retain(|_, status: &mut StepStatus| status.state.is_success());
+
         let lookup = Lookup {
             pipeline: self.spec.pipeline.clone(),
             part: String::new(),
@@ -233,7 +254,7 @@ impl<'a> Engine<'a> {
         self.tasks.borrow_mut().push(LOOK_UP.task(name, &lookup));
     }
 
-    /// Whether a step will be ready if those in `reached` are hits.
+    /// Returns whether a step can be looked up once the steps in `assumed_hits` are hits.
     fn may_follow(&self, step: &RawStep, reached: &BTreeSet<&str>) -> bool {
         let is_reached = |name: &String| reached.contains(name.as_str());
         let is_plain = step.cache.is_some() && step.each.is_none() && step.branch.is_none();

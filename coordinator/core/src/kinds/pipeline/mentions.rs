@@ -1,18 +1,21 @@
-//! Finds what a program may read by itself: the addresses and paths in its arguments, variables and hyperparameters.
+//! Finds the URIs and paths mentioned in a program's arguments, environment variables and
+//! hyperparameters. The program may read these directly, so the pipeline cache treats them as
+//! inputs.
 
 use api::spec::buckets::is_object;
 
-/// Folders of the system, and the one that each job of SageMaker has for itself.
+/// Folders that hold no input data: system folders, and each SageMaker job's private folder.
 const NO_DATA: [&str; 4] = ["/dev", "/opt/ml", "/proc", "/sys"];
 /// Where programs are installed.
 const PREFIXES: [&str; 3] = ["/usr/local", "/usr", ""];
-/// The folders with programs and libraries in each of them.
+/// The folders under each install prefix that hold programs and libraries.
 const PROGRAMS: [&str; 7] = ["bin", "cuda", "include", "lib", "lib64", "libexec", "sbin"];
-/// Folders in which all programs leave files, so that they change all the time.
+/// Shared temporary folders, whose content changes constantly.
 const TEMPORARY: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
-/// How the variables begin in which the cluster gives a program its folders.
+/// Prefixes of the variables through which the cluster gives a program its folders.
 const OWN_VARIABLES: [&str; 2] = ["CLUSTER_", "SM_"];
-/// How the options and variables begin whose addresses are no data: packages, tracking, and the way to S3.
+/// Prefixes of options and variables whose URIs are not data: package indexes, tracking servers and
+/// S3 endpoints.
 const SERVICES: [&str; 14] = [
     "aws_",
     "conda_",
@@ -29,7 +32,7 @@ const SERVICES: [&str; 14] = [
     "uv_",
     "wandb_",
 ];
-/// What files are called that say that those beside them are complete.
+/// Names of marker files, which signal that the other files in their folder are complete.
 const MARKERS: [&str; 11] = [
     "committed",
     "complete",
@@ -44,24 +47,24 @@ const MARKERS: [&str; 11] = [
     "success",
 ];
 
-/// Something that a text names.
+/// A possible input that a string mentions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mention<'a> {
     /// `s3://…` or `file:///…`.
     Address(&'a str),
-    /// It looks like an absolute path.
+    /// Something that looks like an absolute path.
     Path(&'a str),
-    /// The path in an address such as `sqlite:////data/x.db`.
+    /// The path in a database URI such as `sqlite:////data/x.db`.
     Database(&'a str),
-    /// Files that cannot be told from others, such as `/tmp/*.csv` or `~/rows.csv`.
+    /// Files that the cache cannot identify, such as `/tmp/*.csv` or `~/rows.csv`.
     Unseen(&'a str),
     /// The name of a variable with which a path begins.
     Variable(&'a str),
-    /// The scheme of any other address, such as `https`.
+    /// The scheme of any other URI, such as `https`.
     Server(&'a str),
-    /// The same, after an option or a variable of which [`is_service`] holds.
+    /// The scheme of a URI that follows a service option; see [`is_service_option`].
     Service(&'a str),
-    /// An address of MLflow's registry that can mean another version tomorrow.
+    /// An MLflow registry URI that may resolve to another version later.
     Registry(&'a str),
 }
 
@@ -69,7 +72,7 @@ pub(super) fn is_address(text: &str) -> bool {
     is_object(text) || text.starts_with("file:///")
 }
 
-/// Whether the address in an option or a variable of this name is no source of data.
+/// Returns whether an option or variable with this name points to a service, not a data source.
 pub(super) fn is_service(name: &str) -> bool {
     let name = name.trim_start_matches('-').to_lowercase().replace('-', "_");
     name.ends_with("_proxy") || name == "proxy" || SERVICES.iter().any(|it| name.starts_with(it))
@@ -83,15 +86,18 @@ fn is_in_name(it: char) -> bool {
     it.is_ascii_alphanumeric() || it == '_'
 }
 
-/// Whether a path can begin after this text.
+/// Returns whether a path can start right after `before`.
 fn is_start(before: &str) -> bool {
     before.chars().next_back().is_none_or(|it| is_end(it) || "=:@[".contains(it))
 }
 
-/// All that a text names, as in `--input=s3://a/b`, `cat /data/a | wc` or a list in JSON.
+/// Returns everything that a string mentions, as in `--input=s3://a/b`, `cat /data/a | wc` or a
+/// JSON list.
 pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
     let (mut found, mut at) = (Vec::new(), 0);
-    // A value that is one name can have any character. SageMaker's SDK passes hyperparameters in quotes.
+
+    // A value that is a single URI or path may contain any character. SageMaker's SDK quotes
+    // hyperparameters.
     let whole = text.trim_matches('"');
     let option = whole.split_once('=').filter(|(key, _)| !key.contains(['/', ' ']));
     let value = option.map_or(whole, |(_, value)| value);
@@ -101,6 +107,7 @@ pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
     if value.starts_with('/') && value.contains(is_end) && !value.contains('\n') {
         found.extend(path(value).filter(|it| matches!(it, Mention::Path(_))));
     }
+
     while let Some(slash) = text[at..].find('/').map(|offset| at + offset) {
         let (before, rest) = text.split_at(slash);
         let length = rest.find(is_end).unwrap_or(rest.len());
@@ -110,6 +117,7 @@ pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
         let (scheme, word) =
             (&head[start..], text[start..slash + length].trim_end_matches([']', '}']));
         at = slash + length;
+
         if !scheme.is_empty() && rest.starts_with("//") {
             found.extend(address(&text[..start], scheme, word));
         } else if scheme == "models" {
@@ -123,25 +131,30 @@ pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
             at = slash + 1;
         }
     }
+
     let signs = text.match_indices(['$', '~']).filter(|(at, _)| is_start(&text[..*at]));
     found.extend(signs.filter_map(|(at, _)| expanded(text, at)));
     found
 }
 
-/// What `word` means, which begins with `scheme://`.
+/// Classifies `word`, which starts with `scheme://` and follows `before`.
 fn address<'a>(before: &str, scheme: &'a str, word: &'a str) -> Option<Mention<'a>> {
     if is_address(word) {
         return Some(Mention::Address(word));
     }
+
     let rest = word.split_once("://")?.1;
     // As in `${1#file://}`.
     if rest.is_empty() || rest.starts_with('}') {
         return None;
     }
-    let option = before.rsplit(|it| is_end(it) || "=:{".contains(it)).find(|it| !it.is_empty());
+
+    let mut preceding = before.rsplit(|ch| is_end(ch) || "=:{".contains(ch));
+    let option = preceding.find(|token| !token.is_empty());
     if option.is_some_and(|it| is_service(it) || (it == "-i" && before.contains("pip install"))) {
         return Some(Mention::Service(scheme));
     }
+
     match scheme.split('+').next() {
         Some("file") => match rest.strip_prefix("localhost") {
             Some(rest) => path(rest),
@@ -161,13 +174,15 @@ fn address<'a>(before: &str, scheme: &'a str, word: &'a str) -> Option<Mention<'
     }
 }
 
-/// As the text before the slash in `"$FOLDER"/a`.
+/// Returns whether `before` ends with a quoted variable, like the part before the slash in
+/// `"$FOLDER"/a`.
 fn ends_with_variable(before: &str) -> bool {
     let inner = before.strip_suffix('"').unwrap_or_default().trim_end_matches('}');
     inner.trim_end_matches(is_in_name).trim_end_matches('{').ends_with('$')
 }
 
-/// The path that begins with the `$` or `~` at this place, unless its folder is seen in another way.
+/// Classifies the path that starts with the `$` or `~` at `position`. Returns `None` if its folder
+/// is already checked another way.
 fn expanded(text: &str, at: usize) -> Option<Mention<'_>> {
     let word = text[at..].split(is_end).next()?;
     if let Some(rest) = word.strip_prefix('~') {
@@ -175,10 +190,13 @@ fn expanded(text: &str, at: usize) -> Option<Mention<'_>> {
             || (rest.is_empty() && text[..at].ends_with("cd "));
         return is_home.then_some(Mention::Unseen(word));
     }
+
     let name = word[1..].trim_start_matches('{').split(|it| !is_in_name(it)).next()?;
     let is_path =
         name == "HOME" || word.contains('/') || text[at + word.len()..].starts_with("\"/");
-    // Arguments and the values that the text itself gives are looked at where they stand.
+
+    // Positional arguments, and variables that the string itself assigns, are checked where their
+    // values appear.
     let is_given = |form: String| text.match_indices(&form).any(|(at, _)| is_start(&text[..at]));
     let is_seen = !name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_')
         || name == "PWD"
@@ -187,7 +205,8 @@ fn expanded(text: &str, at: usize) -> Option<Mention<'_>> {
     (is_path && !is_seen).then_some(Mention::Variable(name))
 }
 
-/// A pattern or a variable stands for all of its folder.
+/// Classifies an absolute path. A glob or variable in the path stands for the whole folder that
+/// contains it.
 fn path(word: &str) -> Option<Mention<'_>> {
     let rest = word.strip_prefix('/')?;
     let fixed = match word.find(['*', '?', '[', '{', '$']) {
@@ -198,6 +217,7 @@ fn path(word: &str) -> Option<Mention<'_>> {
     if TEMPORARY.contains(&fixed) || fixed.split('/').all(|it| it.trim_matches('.').is_empty()) {
         return rest.contains(char::is_alphanumeric).then_some(Mention::Unseen(word));
     }
+
     let is_below = |folder: &&str| std::path::Path::new(fixed).starts_with(folder);
     let has_programs = |prefix: &&str| {
         let folder = fixed.strip_prefix(prefix).and_then(|it| it.strip_prefix('/'));
@@ -208,7 +228,8 @@ fn path(word: &str) -> Option<Mention<'_>> {
     (!is_system || TEMPORARY.iter().any(is_below)).then_some(Mention::Path(fixed))
 }
 
-/// Whether a file is called like `_SUCCESS` or `monday.done`. Who is given its address reads the files beside it.
+/// Returns whether a file is a completion marker such as `_SUCCESS` or `monday.done`. A program
+/// given its URI reads the other files in that folder.
 pub fn is_marker(uri: &str) -> bool {
     let name = uri.rsplit('/').next().unwrap_or_default().to_lowercase();
     let mut parts = name.split(|it: char| it == '.' || (it == '_' && name.starts_with('_')));
@@ -265,6 +286,7 @@ mod tests {
             ("é/é=/é", &[Path("/é")]),
             ("", &[]),
         ];
+
         for (text, expected) in table {
             assert_eq!(mentions(text), expected, "{text}");
         }
@@ -279,6 +301,7 @@ mod tests {
                 text += pieces[(number % pieces.len() as u64) as usize];
                 number /= pieces.len() as u64;
             }
+
             let text = format!("run {text} s3://a/b {text}");
             assert!(mentions(&text).contains(&Address("s3://a/b")), "{text}");
         }

@@ -1,4 +1,5 @@
-//! How the record of a step has ended, and what later steps can read of it.
+//! Derives a step's outcome from its record, along with the properties that later steps can read as
+//! `Steps.NAME.…`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,18 +21,18 @@ use crate::kinds::{Row, View, publish, run};
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// The property with the addresses of a step's files.
+/// The property that holds the URIs of a step's files.
 pub const FILES: &str = "PropertyFiles";
-/// The property of a condition.
+/// The property that holds a condition's result.
 pub const OUTCOME: &str = "Outcome";
-/// The property with the values in the answer to a callback.
+/// The property that holds the values from a callback response.
 pub const ANSWERED: &str = "OutputParameters";
 const KIND_TUNING: &str = "tuning";
 const KIND_TRANSFORM: &str = "transform";
 const KIND_ANALYSIS: &str = "analysis";
 const KIND_MONITOR: &str = "monitor";
 
-/// The properties of a record of this kind.
+/// Returns the property names for a record of this kind.
 pub fn of_kind(kind: &str) -> &'static [&'static str] {
     match kind {
         KIND_COMMAND => &["id", "output", "model", "metrics"],
@@ -46,7 +47,8 @@ pub fn of_kind(kind: &str) -> &'static [&'static str] {
     }
 }
 
-/// Refuses a path that the step cannot have. SageMaker's API checks those of its requests.
+/// Rejects a property path that the step cannot have. The SageMaker frontend checks the paths of
+/// request steps.
 pub(super) fn check(step: &Step, path: &[Part]) -> Result<(), String> {
     let among = |what: &str, at: usize, known: &[&str]| {
         let name = match path.get(at) {
@@ -58,6 +60,7 @@ pub(super) fn check(step: &Step, path: &[Part]) -> Result<(), String> {
             false => Err(format!("in step `{}`, {}", step.name, not_among(what, name, known))),
         }
     };
+
     if path.first() == Some(&Part::Name(FILES.into())) {
         return among("file", 1, &step.files.keys().map(String::as_str).collect::<Vec<_>>());
     }
@@ -71,6 +74,7 @@ pub(super) fn check(step: &Step, path: &[Part]) -> Result<(), String> {
             among("output", 1, &outputs.iter().map(|it| it.name.as_str()).collect::<Vec<_>>())?;
         }
     }
+
     match (path, own_type(step, &path[..1])) {
         ([Part::Name(name), _, ..], Some(_)) => {
             Err(format!("the property `{name}` of step `{}` has no parts", step.name))
@@ -79,7 +83,7 @@ pub(super) fn check(step: &Step, path: &[Part]) -> Result<(), String> {
     }
 }
 
-/// The type of a property, if it is known before a run.
+/// Returns a property's type, if it is known before a run.
 pub(super) fn type_of(step: &Step, path: &[Part]) -> Option<Type> {
     if step.each.is_some() { Some(Type::List) } else { own_type(step, path) }
 }
@@ -100,7 +104,8 @@ fn own_type(step: &Step, path: &[Part]) -> Option<Type> {
     }
 }
 
-/// Succeeded, failed or stopped, and why. `None`: the step must wait.
+/// Returns the terminal phase and reason for a step's record, or `None` if the step must keep
+/// waiting.
 pub(super) fn end(kind: &str, row: &Row) -> Option<(Phase, String)> {
     if kind == KIND_ENDPOINT {
         let end = match row.columns.get("failure") {
@@ -111,7 +116,8 @@ pub(super) fn end(kind: &str, row: &Row) -> Option<(Phase, String)> {
         };
         return (!row.columns.contains_key("changing")).then_some(end);
     }
-    // It runs when it has its baseline.
+
+    // A monitor is running once it has its baseline.
     if kind == KIND_MONITOR && row.phase == Phase::Running {
         return Some((Phase::Succeeded, String::new()));
     }
@@ -119,10 +125,11 @@ pub(super) fn end(kind: &str, row: &Row) -> Option<(Phase, String)> {
     if kind == KIND_MODEL && row.phase == Phase::Queued {
         return Some((Phase::Succeeded, String::new()));
     }
+
     row.phase.is_terminal().then(|| (row.phase, row.reason.clone()))
 }
 
-/// Whether the cluster, not its program, has made a workload fail.
+/// Returns whether a workload failed because of the cluster, not its own program.
 pub(super) fn is_fault(view: &View<'_>, key: &RecordKey) -> bool {
     let is_workload = Spec::KINDS.contains(&key.kind.as_str());
     let found = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&key.kind, &key.id));
@@ -138,7 +145,7 @@ pub(super) fn is_fault(view: &View<'_>, key: &RecordKey) -> bool {
     })
 }
 
-/// The end of the reason of a gate: the runs whose metrics its conditions have read.
+/// Returns the suffix for a condition step's reason, which names the runs whose metrics it read.
 pub(super) fn runs_read(
     view: &View<'_>,
     steps: &BTreeMap<String, StepStatus>,
@@ -153,11 +160,13 @@ pub(super) fn runs_read(
         let count = steps.get(&name).and_then(StepStatus::list).map_or(0, <[_]>::len);
         Vec::from_iter((0..count).map(|at| element(&name, at)).chain([name.clone()]))
     });
+
     let told = |StepStatus { record, properties, .. }: &StepStatus| {
         let (record, best) = (record.as_ref()?, &properties["BestTrainingJob"]["TrainingJobName"]);
         if let Some(trial) = properties["trial"].as_str().or(best.as_str()) {
             return Some(format!("`{trial}`, the best trial"));
         }
+
         let is_workload = Spec::KINDS.contains(&record.kind.as_str());
         let found = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&record.kind, &record.id));
         let tracking = found.flatten().map(|it| it.status.tracking).unwrap_or_default();
@@ -170,13 +179,15 @@ pub(super) fn runs_read(
             };
         Some(format!("`{}`{title}{note}", record.id))
     };
+
     match Vec::from_iter(names.filter_map(|name| told(steps.get(&name)?))).join(" and ") {
         none if none.is_empty() => none,
         runs => format!("; read from {runs}"),
     }
 }
 
-/// The properties of a record that has succeeded. A command has its last metrics once its results are published.
+/// Returns the properties of a record that succeeded. A command's final metrics are available once
+/// its results are published.
 pub(super) fn of_record(view: &View<'_>, key: &RecordKey, row: &Row) -> Value {
     let record: Value = view.get(&key.kind, &key.id).unwrap_or_default();
     let column = |name: &str| row.columns.get(name).cloned().unwrap_or_default();
@@ -203,6 +214,7 @@ pub(super) fn of_record(view: &View<'_>, key: &RecordKey, row: &Row) -> Value {
         }
         _ => column(name),
     };
+
     let all = of_kind(&key.kind).iter().map(|name| ((*name).to_owned(), value(name)));
     Value::Object(all.filter(|(_, value)| !value.is_null()).collect())
 }

@@ -17,103 +17,103 @@ use crate::kinds::task::TaskType;
 
 /// Kind of the records with a [`PipelineSpec`]; the id is the name.
 pub const KIND_PIPELINE: &str = "pipeline";
-/// Kind of the records with a [`RunSpec`] and a [`RunStatus`].
+/// Kind of the records with a [`PipelineRunSpec`] and a [`PipelineRunStatus`].
 pub const KIND_PIPELINE_RUN: &str = "pipeline-run";
 /// Kind of a run's own copy of the [`PipelineSpec`]. It has the id of the run.
 pub const KIND_PIPELINE_COPY: &str = "pipeline-copy";
-/// The tags with which the records of steps name their pipeline, their run and their step.
+/// The tags on a step's record that name its pipeline, run and step.
 pub const TAGS: [&str; 3] = ["pipeline", "pipeline-run", "pipeline-step"];
 
-/// A pipeline.
+/// The specification of a pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PipelineSpec {
-    /// Its steps.
+    /// The steps and parameters.
     pub definition: Definition,
-    /// Any text.
+    /// A free-form description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Further values of `Execution.NAME`, such as `PipelineArn`. `{id}` in them is the id of the run.
+    /// Extra `Execution.NAME` variables, such as `PipelineArn`. `{id}` in a value expands to the
+    /// run id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, String>,
-    /// In whose name the requests of its steps are made, unless a run names another.
+    /// On whose behalf the steps make requests, unless a run overrides this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sender: Option<Sender>,
-    /// What SageMaker's API keeps for its answers. The engine does not read it.
+    /// Data that the SageMaker frontend keeps for its responses. The engine does not read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
-/// What is known about a pipeline.
+/// The status of a pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PipelineStatus {
-    /// When it was last saved.
+    /// When the pipeline was last saved.
     pub changed_ms: u64,
 }
 
-/// A run of a pipeline.
+/// The specification of a pipeline run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunSpec {
-    /// Its pipeline. It copies the definition when it is created.
+    /// The pipeline to run. The run copies its definition at creation.
     pub pipeline: Name,
-    /// It is refused if the pipeline has another revision. The leader fills it in.
+    /// The expected pipeline revision; the run is refused on a mismatch. The leader fills this in
+    /// if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// The leader adds the defaults, and reads texts as the parameters' types.
+    /// The parameter values. The leader adds defaults, and parses strings as the declared types.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, Value>,
-    /// Replaces that of the definition. A retry can change it.
+    /// Overrides the definition's limit on parallel steps. A retry can change it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parallel: Option<u32>,
-    /// Only these steps run; empty: all.
+    /// The steps to run. Empty means all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
-    /// The id of the run that has the results of the steps before those.
+    /// The id of the run that supplies results for the dependencies of `only`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reuse: Option<String>,
     /// Every step runs, even if the cache has its result.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_fresh: bool,
-    /// How often a user has let it continue after a failure or a stop.
+    /// How many times a user has resumed the run after a failure or stop.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retries: u32,
-    /// In whose name the requests of its steps are made.
+    /// On whose behalf the steps make requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sender: Option<Sender>,
-    /// What SageMaker's API keeps for its answers. It can be changed at any time.
+    /// Data that the SageMaker frontend keeps for its responses. It can be changed at any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
 impl RunSpec {
-    /// A run of all steps with the default parameters.
+    /// Creates a run of all steps with the default parameters.
     pub fn new(pipeline: Name) -> Self {
-        let (revision, parameters, parallel, only, reuse) = Default::default();
-        let (is_fresh, retries, sender, request) = Default::default();
         Self {
             pipeline,
-            revision,
-            parameters,
-            parallel,
-            only,
-            reuse,
-            is_fresh,
-            retries,
-            sender,
-            request,
+            revision: None,
+            parameters: BTreeMap::new(),
+            parallel: None,
+            only: Vec::new(),
+            reuse: None,
+            is_fresh: false,
+            retries: 0,
+            sender: None,
+            request: None,
         }
     }
 
-    /// Starts it. Under the name of its pipeline, each request makes a new run with the id `PIPELINE-NUMBER`. Any other
-    /// name is the id.
+    /// Builds the request that starts this run. A request named after the pipeline creates a new
+    /// run with the id `PIPELINE-NUMBER`; any other name becomes the id.
     pub fn start(&self) -> Apply {
         let apply = Apply::new(KIND_PIPELINE_RUN, self.pipeline.clone(), json!(self));
         Apply { expected: Expected::Absent, ..apply }
     }
 
-    /// Lets the run with this id and revision continue with the steps that have not succeeded.
+    /// Builds the request that retries the unsuccessful steps of the run with this id and revision.
     pub fn retry(mut self, id: Name, revision: u64) -> Apply {
         self.retries += 1;
         let apply = Apply::new(KIND_PIPELINE_RUN, id, json!(self));
@@ -121,64 +121,65 @@ impl RunSpec {
     }
 }
 
-/// What has become of a run.
+/// The status of a pipeline run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunStatus {
-    /// Running, stopping, or how it has ended.
+    /// Running, stopping, or a terminal phase.
     pub phase: Phase,
-    /// What it does or why it has ended, in one sentence.
+    /// One sentence on what the run is doing or why it ended.
     pub reason: String,
-    /// The steps that no longer wait for others, by their names. An element of a list is `NAME[INDEX]`, beside `NAME`.
+    /// The steps that no longer wait for others, by name. An `each` step has an entry `NAME`, plus
+    /// `NAME[INDEX]` for each element.
     pub steps: BTreeMap<String, StepStatus>,
-    /// The steps and elements that have ended.
+    /// The number of steps and elements that have ended.
     pub done: usize,
-    /// All that are known so far.
+    /// The number of steps and elements known so far.
     pub total: usize,
     /// The leader has refused one of several new records. To learn which, the run creates one at a time.
     #[serde(skip_serializing_if = "is_default")]
     pub starts_singly: bool,
-    /// When it ended.
+    /// When the run ended.
     pub ended_ms: Option<u64>,
 }
 
-/// What has become of a step.
+/// The status of one step in a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StepStatus {
-    /// Its state.
+    /// The step's state.
     pub state: StepState,
-    /// Why it has failed or was skipped, the comparison of a condition, or who has answered a callback.
+    /// Why the step failed or was skipped, a condition's comparison, or who answered a callback.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The number of its attempts so far.
+    /// The number of attempts so far.
     #[serde(skip_serializing_if = "is_default")]
     pub attempts: u32,
-    /// How many of them were before a user last retried the run.
+    /// The number of attempts made before a user last retried the run.
     #[serde(skip_serializing_if = "is_default")]
     pub former_attempts: u32,
-    /// When the first of the others began.
+    /// When the first attempt since that retry started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
-    /// When it ended.
+    /// When the step ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// When its next attempt begins, or its callback expires.
+    /// When the next attempt starts, or the callback expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due_ms: Option<u64>,
-    /// The record of its last attempt, or the one that has made its result in another run.
+    /// The record of the last attempt, or the record that produced the result in another run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub record: Option<Reference>,
-    /// That other run, if the result is cached or reused.
+    /// The run that produced the result, if it is cached or reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_run: Option<String>,
-    /// Why the cache had its result, or had not. It ends with `unkept`.
+    /// Explains the cache hit or miss. Ends with `not_cached_reason`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cache: String,
-    /// Why the cache has not taken its result.
+    /// Why the result was not stored in the cache.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub unkept: String,
-    /// While it runs: what the cache has found out about its inputs.
+    /// The inputs found by the cache lookup. Kept only until the step ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Inputs>,
     /// The token of a callback.
@@ -187,13 +188,13 @@ pub struct StepStatus {
     /// The arguments of a callback, or the list of a step with `each`.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub arguments: Value,
-    /// What later steps can read as `Steps.NAME.…`.
+    /// The values that later steps can read as `Steps.NAME.…`.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub properties: Value,
 }
 
 impl StepStatus {
-    /// The list of a step with `each`.
+    /// Returns the resolved list of an `each` step.
     pub fn list(&self) -> Option<&[Value]> {
         self.arguments.as_array().filter(|_| self.token.is_none()).map(Vec::as_slice)
     }
@@ -203,36 +204,36 @@ impl StepStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StepState {
-    /// It has not begun.
+    /// Not started yet.
     #[default]
     Pending,
-    /// Its record has not ended, or its results are being read.
+    /// The step's record has not ended, or its results are being read.
     Running,
-    /// It waits for an answer.
+    /// Waiting for a callback response.
     Waiting,
-    /// It has failed, and waits for its next attempt.
+    /// Failed, and waiting for the next attempt.
     Retrying,
-    /// It has run and succeeded.
+    /// Ran and succeeded.
     Succeeded,
-    /// It has the result of an earlier run with the same code and data.
+    /// Took the result of an earlier run with the same code and data.
     Cached,
-    /// It has the result of the run that a selective run names.
+    /// Took the result from the run that a selective run names.
     Reused,
-    /// It is on the other side of a condition, or was not selected.
+    /// On a branch that was not taken, or not selected.
     Skipped,
-    /// It has failed.
+    /// Failed, with no further attempt.
     Failed,
-    /// It was stopped.
+    /// Stopped before it finished.
     Stopped,
 }
 
 impl StepState {
-    /// Whether it has a result.
+    /// Returns whether the step has a result.
     pub fn is_success(self) -> bool {
         matches!(self, Self::Succeeded | Self::Cached | Self::Reused)
     }
 
-    /// Whether it has ended.
+    /// Returns whether the step has ended.
     pub fn is_over(self) -> bool {
         self.is_success() || matches!(self, Self::Skipped | Self::Failed | Self::Stopped)
     }
@@ -240,53 +241,53 @@ impl StepState {
 
 api::displayed_as_written!(StepState);
 
-/// Checks a job against the schema of its algorithm.
+/// The task that validates a job against its algorithm's schema.
 pub static CHECK_JOB: TaskType<api::JobSpec, ()> = TaskType::light("check a job");
-/// Its output is the answer of SageMaker's API to `Describe…`.
+/// The task that returns SageMaker's `Describe…` response for a step's record.
 pub static DESCRIBE: TaskType<Describe, Value> = TaskType::light("describe a step");
 
-/// Asks for the properties of a step of SageMaker that has succeeded.
+/// A request for the properties of a SageMaker step that succeeded.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Describe {
     /// The operation that has created the record.
     pub operation: String,
-    /// The record.
+    /// The record to describe.
     pub record: Reference,
-    /// Who asks.
+    /// On whose behalf the request is made.
     pub sender: Sender,
 }
 
-/// What a result depends on.
+/// Everything that a step's result depends on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inputs {
-    /// The digest of its settings.
+    /// The digest of the step's settings.
     pub settings: String,
-    /// That of its secrets, its shell and its packages.
+    /// The digest of the secrets, shell and packages.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub environment: String,
-    /// That of what the names of models and groups in its request mean.
+    /// The digest of what the request's model and group names resolve to.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub meant: String,
-    /// That of the records of the steps that it only waits for.
+    /// The digest of the records of dependencies whose outputs the step does not read.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub waited: String,
-    /// That of its code.
+    /// The digest of the code.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub code: String,
-    /// The copy in which the code was. It only explains a miss.
+    /// The source folder that held the code. Used only to explain a miss.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceId>,
-    /// Its data, in the order of its settings.
+    /// The input data, in the order in which the settings name it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<Data>,
-    /// The files that its arguments and variables name.
+    /// The files mentioned in the step's arguments and variables.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub named: Vec<Data>,
-    /// What else it may depend on, which the cache cannot see.
+    /// Other possible inputs, which the cache cannot check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unchecked: Vec<String>,
-    /// The versions that the names of its models meant. Only the leader can check them.
+    /// The version that each model name resolved to. Only the leader can check these.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub models: BTreeMap<String, String>,
 }
@@ -294,24 +295,24 @@ pub struct Inputs {
 /// Files that a step reads or has written.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Data {
-    /// Their address.
+    /// The URI of the files.
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
-    /// How SageMaker reads it.
+    /// How SageMaker interprets the URI.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<Rule>,
-    /// Of their content; empty: nothing is there.
+    /// The content digest. Empty if nothing exists at the URI.
     pub digest: String,
-    /// The address without what differs from run to run.
+    /// The URI without the parts that differ between runs.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub label: String,
-    /// The address is a word that may be no path at all.
+    /// Whether the URI was guessed from a word that may not be a path.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_guess: bool,
-    /// Only a file of the step's code names it.
+    /// Whether only the step's source code mentions the URI.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_in_code: bool,
-    /// The step has created it, or added to it.
+    /// Whether the step created or added to these files.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_written: bool,
 }

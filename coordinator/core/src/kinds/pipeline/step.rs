@@ -1,4 +1,5 @@
-//! One step of a run: its attempts, its record and its result.
+//! Drives one step of a pipeline run: starts its attempts, tracks its record, and collects its
+//! result.
 
 use std::collections::BTreeMap;
 
@@ -23,26 +24,26 @@ use crate::kinds::{self, Action, Kind, RecordOf};
 use crate::names;
 use crate::transaction::RecordKey;
 
-/// Most records that one plan creates, and their size.
+/// Limits on the number and total size of the records that one plan creates.
 const STARTS_MAX: usize = 64;
 const START_BYTES_MAX: usize = 256 << 10;
-/// Of the reason of a step. There may be thousands of them in a record.
+/// Maximum size of a step's reason. One record may hold thousands of them.
 const REASON_BYTES_MAX: usize = 600;
-/// Of the properties and lists of all steps.
+/// Maximum total size of all steps' properties and lists.
 const RESULT_BYTES_MAX: usize = 1 << 20;
-/// Smaller results are always taken.
+/// Results up to this size are always accepted.
 const SMALL_BYTES: usize = 400;
-/// Longest pause between two attempts.
 const PAUSE_MS_MAX: f64 = 24.0 * 3_600_000.0;
 
 impl<'a> Engine<'a> {
-    /// Makes the next attempt, if it needs no room or there is some.
+    /// Starts the next attempt, unless it needs one of the run's parallel slots and none is free.
     pub(super) fn begin(&mut self, unit: &Unit<'a>, room: &mut usize) {
         let has_record = StepAction::has_record(&unit.step.action);
         if has_record && *room == 0 {
             return;
         }
         *room -= usize::from(has_record);
+
         let is_unowned = self.action(unit).is_ok_and(|action| action.is_unowned());
         let (now, status) = (self.view.now.0, self.step(&unit.name));
         status.record = status.record.take().filter(|_| is_unowned && status.due_ms.is_none());
@@ -50,10 +51,11 @@ impl<'a> Engine<'a> {
         (status.state, status.due_ms, status.ended_ms) = (StepState::Running, None, None);
         status.started_ms.get_or_insert(now);
         status.reason.clear();
+
         self.observe(unit);
     }
 
-    /// Moves a step on that has begun.
+    /// Advances a step that has started.
     pub(super) fn observe(&mut self, unit: &Unit<'a>) {
         let Some(status) = self.status.steps.get(&unit.name) else { return };
         let moved = match (status.state, status.record.clone()) {
@@ -78,21 +80,24 @@ impl<'a> Engine<'a> {
         self.status.steps.get(&unit.name).map_or(0, |status| status.attempts)
     }
 
-    /// Asks for a task of this attempt. Returns its result, if it has ended.
+    /// Requests a background task for this attempt, and returns its result if it has finished.
     fn ask<In, Out>(
         &self,
         unit: &Unit<'_>,
-        (work, detail): (&TaskType<In, Out>, &str),
+        task_type: &TaskType<In, Out>,
+        detail: &str,
         input: impl FnOnce() -> In,
     ) -> Option<Result<Out, String>> {
-        let name = format!("{} {} {work} {detail}", unit.name, self.attempt(unit));
-        let (name, result) = (name.trim_end(), work.result(self.view, name.trim_end()));
-        let task = if result.is_none() { work.task(name, &input()) } else { work.started(name) };
+        let name = format!("{} {} {task_type} {detail}", unit.name, self.attempt(unit));
+        let name = name.trim_end();
+
+        let result = task_type.result(self.view, name);
+        let task = if result.is_none() { task_type.task(name, &input()) } else { task_type.started(name) };
         self.tasks.borrow_mut().push(task);
         result
     }
 
-    /// `name`: that of the step's record.
+    /// Calls `evaluate` with the step's expression scope.
     pub(super) fn in_scope<T>(
         &self,
         unit: &Unit<'_>,
@@ -100,13 +105,14 @@ impl<'a> Engine<'a> {
         work: impl FnOnce(&Scope<'_>) -> T,
     ) -> T {
         let read = |file: &InFile| {
-            self.ask(unit, (&READ, &format!("{} {}", file.uri, file.path)), || file.clone())
+            self.ask(unit, &READ, &format!("{} {}", file.uri, file.path), || file.clone())
         };
         let (context, steps, item) = (&self.context, &self.status.steps, unit.item.as_ref());
         work(&Scope { context, steps, item, name, output: &self.output(unit), read: &read })
     }
 
-    /// The address for the files of this attempt. No other one has it, so that files are never mixed.
+    /// Returns the output URI for this attempt. It is unique, so that files from different attempts
+    /// never mix.
     fn output(&self, unit: &Unit<'_>) -> String {
         let root =
             self.copy.definition.outputs.as_deref().unwrap_or_default().trim_end_matches('/');
@@ -117,11 +123,13 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// The name for the record of this attempt: `start`, with a hash unless that is a name which no other step gets.
+    /// Returns the record name for this attempt: `base`, plus a hash unless `base` is already valid
+    /// and unique.
     fn name(&self, unit: &Unit<'_>, start: &str, longest: usize, is_unique: bool) -> String {
         if is_unique && self.attempt(unit) == 1 && start.parse::<Name>().is_ok() {
             return start.to_owned();
         }
+
         let legal =
             |it: char| if it.is_ascii_alphanumeric() { it.to_ascii_lowercase() } else { '-' };
         let start: String = start.chars().map(legal).take(longest - 9).collect();
@@ -133,7 +141,7 @@ impl<'a> Engine<'a> {
         self.spec.sender.clone().or(self.copy.sender.clone()).unwrap_or_default()
     }
 
-    /// Creates the record of a step, or does what it does without one.
+    /// Creates the step's record, or directly performs an action that needs none.
     fn launch(&mut self, unit: &Unit<'a>) -> Result<(), Unresolved> {
         let resolve = |name: &str, value| self.in_scope(unit, name, |scope| scope.resolve(value));
         let action = self.action(unit)?;
@@ -144,15 +152,17 @@ impl<'a> Engine<'a> {
                 spread_channels(&mut resolved);
                 let is_as_saved = resolved == *child;
                 let mut child = read_child(&resolved)?;
+
                 // Only the algorithm knows which values it allows.
                 if let Child::Workload(Spec::Job(job)) = &child
                     && !is_as_saved
                 {
-                    let checked = self.ask(unit, (&CHECK_JOB, ""), || api::JobSpec::clone(job));
+                    let checked = self.ask(unit, &CHECK_JOB, "", || api::JobSpec::clone(job));
                     if checked.transpose()?.is_none() {
                         return Ok(());
                     }
                 }
+
                 if let Child::Workload(Spec::Command(command)) = &mut child {
                     if command.python.is_none() && command.image.is_none() {
                         command.shell.clone_from(&self.copy.definition.shell);
@@ -164,6 +174,7 @@ impl<'a> Engine<'a> {
                         .outputs
                         .splice(..0, self.copy.definition.outputs.as_ref().map(|_| output));
                 }
+
                 if !is_unowned {
                     child = child.named(name.parse().map_err(|error| format!("{error}"))?);
                 }
@@ -178,14 +189,16 @@ impl<'a> Engine<'a> {
                 let is_short = operation.contains("Tuning") || operation.contains("AutoML");
                 let longest = if is_short { 32 } else { 63 };
                 let name = self.name(unit, &start, longest, false);
+
                 let mut arguments = resolve(&name, arguments)?;
                 if let Some((members, member)) = arguments.as_object_mut().zip(name_member.clone())
                 {
                     members.insert(member, name.into());
                 }
+
                 let request =
                     Request { operation: operation.clone(), arguments, sender: self.sender() };
-                let Some(child) = self.ask(unit, (&PREPARE, ""), || request.clone()) else {
+                let Some(child) = self.ask(unit, &PREPARE, "", || request.clone()) else {
                     return Ok(());
                 };
                 self.start(unit, child?, *is_unowned, &request.arguments)
@@ -203,6 +216,7 @@ impl<'a> Engine<'a> {
                 self.check_size(&arguments)?;
                 let started = &self.context.variables["StartDateTime"];
                 let token = digest(&json!([self.id, started, unit.name, self.attempt(unit)]));
+
                 let (now, status) = (self.view.now.0, self.step(&unit.name));
                 (status.state, status.arguments) = (StepState::Waiting, arguments);
                 status.token = Some(token[..10].to_owned());
@@ -212,7 +226,8 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Adds the action that creates a child, unless this plan has enough. `resolved`: what the step has asked for.
+    /// Adds the action that creates a child, unless this plan is full. `resolved` is the step's
+    /// request with its expressions resolved.
     fn start(
         &mut self,
         unit: &Unit<'a>,
@@ -230,6 +245,7 @@ impl<'a> Engine<'a> {
         if is_full && !self.actions.is_empty() {
             return Ok(());
         }
+
         let tags = [self.spec.pipeline.as_str(), self.id, &unit.name].map(str::to_owned);
         let name = names::claim_own(self.view.records(), child.kind(), child.name());
         let child =
@@ -245,6 +261,7 @@ impl<'a> Engine<'a> {
                 if is_unowned { Action::ApplyUnowned(apply) } else { Action::Apply(apply) }
             }
         };
+
         let version = |name: &str| (name.to_owned(), self.version_of(name));
         let models: BTreeMap<_, _> = models_in(resolved).into_iter().map(version).collect();
         let status = self.step(&unit.name);
@@ -252,12 +269,13 @@ impl<'a> Engine<'a> {
         if let Some(inputs) = &mut status.inputs {
             inputs.models = models;
         }
+
         self.action_bytes += bytes;
         self.actions.push((unit.clone(), action));
         Ok(())
     }
 
-    /// Ends the step if its record has ended and its result is read.
+    /// Ends the step once its record has ended and its result has been read.
     fn follow(&mut self, unit: &Unit<'a>, record: &Reference) -> Result<(), Unresolved> {
         let (view, mut key) = (self.view, RecordKey::from(record));
         let is_workload = Spec::KINDS.contains(&key.kind.as_str());
@@ -266,6 +284,7 @@ impl<'a> Engine<'a> {
         if is_known && !self.changed.contains(&key) && !self.busy.contains(unit.name.as_str()) {
             return Ok(());
         }
+
         let own = |key: &RecordKey| {
             let is_own = |parent: &Reference| parent.id == self.id;
             view.row(key).filter(|(it, _)| !is_workload || it.parent.as_ref().is_some_and(is_own))
@@ -277,6 +296,7 @@ impl<'a> Engine<'a> {
         });
         let what = format!("its {} `{}`", key.kind, key.id);
         let (_, row) = found.ok_or_else(|| format!("{what} was deleted"))?;
+
         let record = Reference { kind: key.kind.clone(), id: key.id.clone() };
         let end = properties::end(&key.kind, &row);
         let is_left = end.is_none() && self.is_stopping && is_unowned();
@@ -288,7 +308,7 @@ impl<'a> Engine<'a> {
                 return Ok(());
             }
             None if !is_left => return Ok(()),
-            // Not another attempt: a user or a limit has stopped it.
+            // Do not retry: a user or a limit stopped the record.
             end => {
                 let state = if self.is_stopping { StepState::Stopped } else { StepState::Failed };
                 let why = end.map(|(_, why)| format!("{what} was stopped: {why}"));
@@ -296,15 +316,17 @@ impl<'a> Engine<'a> {
                 return Ok(());
             }
         }
+
         let properties = match self.action(unit)? {
             StepAction::Request { operation, .. } => {
                 let describe =
                     || Describe { operation, record: record.clone(), sender: self.sender() };
-                let Some(answer) = self.ask(unit, (&DESCRIBE, ""), describe) else { return Ok(()) };
-                answer?
+                let Some(response) = self.ask(unit, &DESCRIBE, "", describe) else { return Ok(()) };
+                response?
             }
             _ => properties::of_record(view, &key, &row),
         };
+
         let inputs = self.status.steps.get(&unit.name).and_then(|status| status.inputs.clone());
         if let Some(mut inputs) =
             inputs.filter(|it| !self.is_stopping && self.means_the_same(unit, it))
@@ -318,7 +340,7 @@ impl<'a> Engine<'a> {
                 let (pipeline, step) = (self.spec.pipeline.clone(), unit.name.clone());
                 Keep { pipeline, part: String::new(), step, entry }
             };
-            match self.ask(unit, (&KEEP, ""), keep) {
+            match self.ask(unit, &KEEP, "", keep) {
                 None => return Ok(()),
                 Some(Ok(Some(why)) | Err(why)) => {
                     let status = self.step(&unit.name);
@@ -328,6 +350,7 @@ impl<'a> Engine<'a> {
                 Some(Ok(None)) => {}
             }
         }
+
         self.succeed(unit, properties, "")
     }
 
@@ -342,6 +365,7 @@ impl<'a> Engine<'a> {
                 Ok(())
             };
         };
+
         let told = |verb: &str, why: &str| {
             let who =
                 if found.owner.is_empty() { String::new() } else { format!(" by {}", found.owner) };
@@ -356,7 +380,7 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Refuses a value for which the record of the run has no room.
+    /// Rejects a value that would make the run's record too large.
     pub(super) fn check_size(&self, value: &Value) -> Result<(), String> {
         let size = |value: &Value| value.to_string().len();
         let others =
@@ -383,7 +407,8 @@ impl<'a> Engine<'a> {
         Ok(())
     }
 
-    /// Ends an attempt. `is_fault`: the step is not to blame.
+    /// Ends a failed attempt, and schedules a retry if the policy allows. `is_fault` means that the
+    /// cluster, not the step, caused the failure.
     pub(super) fn fail(&mut self, unit: &Unit<'_>, why: &str, is_fault: bool) {
         let (now, is_stopping, status) = (self.view.now.0, self.is_stopping, self.step(&unit.name));
         let made = status.attempts.saturating_sub(status.former_attempts).max(1);
@@ -394,6 +419,7 @@ impl<'a> Engine<'a> {
             let since = due.saturating_sub(status.started_ms.unwrap_or(now));
             retry.expire_ms.is_none_or(|limit| since <= limit).then_some(due)
         });
+
         match due {
             Some(_) => {
                 (status.state, status.reason, status.due_ms) =
@@ -415,7 +441,7 @@ pub(super) fn short(text: &str) -> String {
     format!("{start}{}", if start.len() < text.len() { "…" } else { "" })
 }
 
-/// Says what is wrong, which [`Child`] itself cannot.
+/// Parses a child, with a more specific error than deserializing [`Child`] directly would give.
 fn read_child(value: &Value) -> Result<Child, String> {
     let child = match value.get("spec") {
         Some(_) => api::json::convert(value).map(Child::Record),
@@ -424,7 +450,8 @@ fn read_child(value: &Value) -> Result<Child, String> {
     child.map_err(|error| format!("a value does not fit its place: {error}"))
 }
 
-/// A channel `NAME` of a command whose address is a list becomes the channels `NAME_0`, `NAME_1` and so on.
+/// Expands a command's channel `NAME` that holds a list of URIs into the channels `NAME_0`,
+/// `NAME_1` and so on.
 fn spread_channels(child: &mut Value) {
     let Some(Value::Object(channels)) = child.get_mut("channels") else { return };
     let spread = std::mem::take(channels).into_iter().flat_map(|(name, address)| match address {

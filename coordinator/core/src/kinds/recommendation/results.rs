@@ -1,4 +1,4 @@
-//! The results of load tests, and which is the best.
+//! Load test results, and how the best setting is chosen.
 
 use std::fmt;
 
@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 use super::{RecommendationSpec, Setting};
 use crate::text::count;
 
-/// What a load test has found. Latencies count from the time at which a request was due.
+/// The measurements of one load test. Latencies count from when a request was due to be sent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Measured {
-    /// Answers per second for callers that never pause.
+    /// Maximum throughput in responses per second, with callers that never pause.
     pub capacity: f64,
     /// The requests per second at which the latencies were measured.
     pub rate: f64,
-    /// Their number.
+    /// The number of requests.
     pub requests: u64,
-    /// How many of them failed, or could not be sent because too many were open.
+    /// How many requests failed, or could not be sent because too many were in flight.
     pub errors: u64,
     /// The median, in milliseconds.
     pub p50_ms: f64,
@@ -32,32 +32,32 @@ pub struct Measured {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Test {
-    /// What was tried.
+    /// The setting that was tested.
     pub setting: Setting,
-    /// The price of its replicas per hour, if their workers have prices. Each thread counts as a slot.
+    /// The replicas' hourly price, if their workers have prices. Each thread counts as a slot.
     pub price: Option<f64>,
-    /// Absent if it has failed.
+    /// The measurements. `None` if the test failed.
     pub measured: Option<Measured>,
-    /// Whether it has answered all requests, can keep up with them, and is within the limits of the latency.
+    /// Whether the setting served all requests, kept up with the rate, and met the latency limits.
     pub is_good: bool,
     /// Why nothing was measured.
     pub failure: Option<String>,
-    /// Its replicas have found no slots.
+    /// Whether the replicas could not get enough slots.
     pub lacks_room: bool,
 }
 
 impl Setting {
-    /// Its cost in processors.
+    /// Returns the number of CPU cores that the setting uses.
     pub fn cores(&self) -> u32 {
         self.replicas.saturating_mul(self.threads)
     }
 
-    /// Whether the other one needs at least as many slots of the same kind.
+    /// Returns whether `other` needs at least as many slots of the same instance type.
     pub(super) fn is_within(&self, other: &Self) -> bool {
         self.instance == other.instance && self.replicas <= other.replicas
     }
 
-    /// The options of `cluster deploy` for it.
+    /// Returns the `cluster deploy` options for this setting.
     pub fn options(&self) -> String {
         let batch = self.batch_max.map(|most| format!(" --batch-max {most}")).unwrap_or_default();
         format!("--replicas {} --threads {}{batch}", self.replicas, self.threads)
@@ -97,7 +97,7 @@ impl Test {
         self.measured = Some(measured);
     }
 
-    /// The costs of those that were measured, in one unit, and the name of that unit.
+    /// Returns `(index, cost, metrics)` for each measured test, and the name of the cost unit.
     pub fn costs(tests: &[Self]) -> (Vec<(usize, f64, &Measured)>, &'static str) {
         let measured = || {
             tests.iter().enumerate().filter_map(|(at, it)| Some((at, it, it.measured.as_ref()?)))
@@ -105,11 +105,12 @@ impl Test {
         let is_priced = measured().all(|(_, test, _)| test.price.is_some());
         let cost =
             |test: &Self| test.price.filter(|_| is_priced).unwrap_or(test.setting.cores().into());
+
         let costs = measured().map(|(at, test, found)| (at, cost(test), found)).collect();
         (costs, if is_priced { "price per hour" } else { "processor cores" })
     }
 
-    /// The names of [`Test::cells`].
+    /// The column headers for [`Self::cells`].
     pub const HEADER: [&str; 9] = [
         "Replicas",
         "Threads",
@@ -122,7 +123,7 @@ impl Test {
         "Result",
     ];
 
-    /// Its row in a table.
+    /// Formats the result as a table row.
     pub fn cells(&self, is_best: bool) -> Vec<String> {
         let Setting { replicas, threads, batch_max, instance } = &self.setting;
         let shown = |show: fn(&Measured) -> String| self.measured.as_ref().map(show);
@@ -136,6 +137,7 @@ impl Test {
             Some(found) if found.capacity < found.rate => "cannot keep up".into(),
             Some(_) => "too slow".into(),
         };
+
         let machine = instance.as_ref().map(|it| format!(" {}", it.name)).unwrap_or_default();
         let cells = [
             Some(format!("{replicas}{machine}")),
@@ -152,19 +154,23 @@ impl Test {
     }
 }
 
-/// The cheapest that is good enough, and of equally cheap ones the fastest.
+/// Returns the index of the cheapest setting that meets the targets, breaking ties by p99 latency.
 pub(super) fn best(tests: &[Test]) -> Option<usize> {
-    let good = Test::costs(tests).0.into_iter().filter(|(at, ..)| tests[*at].is_good);
-    good.min_by(|a, b| a.1.total_cmp(&b.1).then(a.2.p99_ms.total_cmp(&b.2.p99_ms))).map(|it| it.0)
+    let (costs, _) = Test::costs(tests);
+    let passing = costs.into_iter().filter(|(index, ..)| tests[*index].is_good);
+    let cheapest = passing.min_by(|(_, left_cost, left), (_, right_cost, right)| {
+        left_cost.total_cmp(right_cost).then(left.p99_ms.total_cmp(&right.p99_ms))
+    });
+    cheapest.map(|(index, ..)| index)
 }
 
-/// How it ends after these tests.
+/// Returns the recommendation's terminal phase and reason after these tests.
 pub(super) fn conclusion(tests: &[Test]) -> (Phase, String) {
-    let measured = Test::costs(tests).0;
-    let reason = match (
-        best(tests),
-        measured.iter().max_by(|a, b| a.2.capacity.total_cmp(&b.2.capacity)),
-    ) {
+    let (costs, _) = Test::costs(tests);
+    let highest_throughput =
+        costs.iter().max_by(|(.., left), (.., right)| left.capacity.total_cmp(&right.capacity));
+
+    let reason = match (best(tests), highest_throughput) {
         (Some(best), _) => format!("recommends {}", tests[best].setting),
         (None, Some((at, _, found))) => format!(
             "no setting is good enough; the strongest is {}: at most {:.0} requests per second, and {:.1} ms for the 99th percentile",

@@ -1,4 +1,4 @@
-//! What differs between runs, for `cluster compare` and the console.
+//! Compares runs, for `cluster compare` and the console.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,26 +7,27 @@ use serde::Serialize;
 
 use super::{Fact, Run, Section};
 
-/// One fact of several runs.
+/// One attribute compared across several runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Line {
-    /// What it is about.
+    /// The section that the attribute belongs to.
     pub section: Section,
-    /// Unique in its section.
+    /// The attribute's name, unique within its section.
     pub name: String,
-    /// One for each run; absent: that run does not have it.
+    /// One value per run. `None` if that run lacks the attribute.
     pub values: Vec<Option<String>>,
     /// Whether the values are not all the same.
     pub differs: bool,
 }
 
 impl Line {
-    /// Its values for people: metrics are rounded, and digests are short.
+    /// Formats the values for display: metrics are rounded and digests are shortened.
     pub fn shown(&self) -> Vec<Option<String>> {
         self.shortened(|shown| shown)
     }
 
-    /// The same, further shortened by `shorten`. Values stay whole if different ones would look equal.
+    /// Formats the values and then applies `shorten`. Returns the full values if different ones
+    /// would look equal.
     pub fn shortened(&self, shorten: impl Fn(String) -> String) -> Vec<Option<String>> {
         let short = |value: &Option<String>| Some(shorten(self.section.show(value.as_ref()?)));
         let short: Vec<_> = self.values.iter().map(short).collect();
@@ -35,7 +36,7 @@ impl Line {
     }
 }
 
-/// Every fact that one of the runs has, by section and name.
+/// Returns a row for every attribute that any of the runs has, sorted by section and name.
 pub fn compare(runs: &[Run], lists: &PackageLists) -> Vec<Line> {
     let mut table = BTreeMap::new();
     for (at, run) in runs.iter().enumerate() {
@@ -44,6 +45,7 @@ pub fn compare(runs: &[Run], lists: &PackageLists) -> Vec<Line> {
                 Some(value);
         }
     }
+
     let line = |((section, name), values): ((Section, String), Vec<Option<String>>)| {
         // The versions 1.1 and 1.10 of a package are not the same.
         let has_numbers = matches!(section, Section::Parameters | Section::Settings);
@@ -56,7 +58,8 @@ pub fn compare(runs: &[Run], lists: &PackageLists) -> Vec<Line> {
     table.into_iter().map(line).collect()
 }
 
-/// Whether two parameters mean the same, as `1e-3` and `0.001` or `True` and `true` do.
+/// Returns whether two parameter values are equivalent, like `1e-3` and `0.001`, or `True` and
+/// `true`.
 pub fn is_same_value(one: &str, other: &str) -> bool {
     let is_both = |word| [one, other].iter().all(|text| text.eq_ignore_ascii_case(word));
     one == other
@@ -65,7 +68,8 @@ pub fn is_same_value(one: &str, other: &str) -> bool {
         || decimal(one).is_some_and(|one| Some(one) == decimal(other))
 }
 
-/// The sign, the digits and the exponent of a number. A float would make large seeds equal.
+/// Parses a number into `(is_negative, digits, exponent)`. Parsing as a float would make different
+/// large seeds compare equal.
 fn decimal(text: &str) -> Option<(bool, String, i64)> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
@@ -74,6 +78,7 @@ fn decimal(text: &str) -> Option<(bool, String, i64)> {
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
+
     let zeros = digits.len() - digits.trim_end_matches('0').len();
     let exponent = i64::from(exponent) + zeros as i64 - fraction.len() as i64;
     Some(match digits.trim_matches('0') {
@@ -97,12 +102,14 @@ mod tests {
         for (one, other) in same {
             assert!(is_same_value(one, other), "{one} {other}");
         }
+
         let large = ("123456789012345678904", "123456789012345678905");
         for (one, other) in
             [large, ("1", "-1"), ("10", "1"), ("", "0"), ("e", "."), ("Adam", "adam")]
         {
             assert!(!is_same_value(one, other), "{one} {other}");
         }
+
         for step in 1..2_000_u32 {
             let value = f64::from(step).powi(3) * 10_f64.powi(step as i32 % 41 - 25);
             assert!(is_same_value(&format!("{value:e}"), &value.to_string()), "{value}");
@@ -148,6 +155,7 @@ mod tests {
             ("1".into(), list("1.1").into()),
             ("2".into(), list("1.10").into()),
         ]);
+
         let lines = compare(&runs, &lists);
         let different =
             lines.iter().filter(|line| line.differs).map(|line| (&line.name, line.shown()));
@@ -159,6 +167,7 @@ mod tests {
             ["loss", ["0.500001", "0.500002"]],
         ]);
         assert_eq!(json!(Vec::from_iter(different)), expected);
+
         let all = json!(lines).to_string();
         assert!(all.contains("python t.py -v") && all.contains("secrets.PASS"), "{all}");
         assert!(!all.contains("sealed-") && !all.contains("hf-"), "{all}");

@@ -1,4 +1,5 @@
-//! Everything that is known about a run, as names and texts: for its page, and to compare it with others.
+//! Collects everything known about a run as named string attributes, for the run's page and for
+//! comparisons.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use super::Run;
 use crate::kinds::options::{self, HIDDEN};
 use crate::kinds::workload;
 
-/// Members of specifications that belong to another section, or that do not say what a run does.
+/// Specification fields left out of the settings, because they belong to another section or do not
+/// affect what a run does.
 const NO_SETTINGS: [&str; 15] = [
     "argv",
     "checkpoints",
@@ -35,10 +37,10 @@ const NO_SETTINGS: [&str; 15] = [
 ];
 /// The value of a variable whose name ends with one of these words is not shown.
 const SECRET_WORDS: [&str; 4] = ["KEY", "PASSWORD", "SECRET", "TOKEN"];
-/// So many digits of a digest or a commit are shown.
+/// How many digits of a digest or commit are shown.
 const DIGITS_SHOWN: usize = 12;
 
-/// What a fact is about.
+/// The group that a run attribute belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Section {
@@ -52,16 +54,16 @@ pub enum Section {
     Source,
     /// Python packages, the image and the version of Cohort.
     Packages,
-    /// The last values.
+    /// The last value of each metric.
     Metrics,
     /// Time and money.
     Cost,
-    /// What it has trained.
+    /// The trained model.
     Model,
 }
 
 impl Section {
-    /// Its heading.
+    /// Returns the section's heading.
     pub fn title(self) -> &'static str {
         match self {
             Self::Parameters => "Parameters",
@@ -75,7 +77,7 @@ impl Section {
         }
     }
 
-    /// A value for people: metrics are rounded, and digests are short.
+    /// Formats a value for display: metrics are rounded and digests are shortened.
     pub(super) fn show(self, value: &str) -> String {
         let is_digest =
             |word: &str| word.len() >= 32 && word.bytes().all(|b| b.is_ascii_hexdigit());
@@ -86,6 +88,7 @@ impl Section {
                 false => part.to_owned(),
             }
         };
+
         match self {
             Self::Parameters | Self::Settings => value.to_owned(),
             Self::Metrics => value.parse().map_or_else(|_| value.to_owned(), shown::metric),
@@ -94,19 +97,19 @@ impl Section {
     }
 }
 
-/// One thing that is known about a run.
+/// One named attribute of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Fact {
-    /// What it is about.
+    /// The section that the attribute belongs to.
     pub section: Section,
-    /// Unique in its section.
+    /// The name, unique within its section.
     pub name: String,
-    /// Neither rounded nor shortened.
+    /// The full value, neither rounded nor shortened.
     pub value: String,
 }
 
 impl Fact {
-    /// Its value for people: metrics are rounded, and digests are short.
+    /// Formats the value for display: metrics are rounded and digests are shortened.
     pub fn shown(&self) -> String {
         self.section.show(&self.value)
     }
@@ -116,7 +119,7 @@ impl Fact {
 struct Facts(BTreeMap<(Section, String), String>);
 
 impl Facts {
-    /// Several values of one name are joined.
+    /// Adds a value, if present. Different values for the same name are joined with `; `.
     fn add(&mut self, section: Section, name: &str, value: Option<impl ToString>) {
         let Some(value) = value.map(|value| value.to_string()) else { return };
         let known = self.0.entry((section, name.to_owned()));
@@ -126,11 +129,12 @@ impl Facts {
             .or_insert(value);
     }
 
-    /// Adds the members of a specification, with names as for `--set`.
+    /// Adds a specification field, flattening nested fields to dotted names as `--set` does.
     fn add_setting(&mut self, name: &str, value: &Value) {
         let last_word = name.rsplit(['.', '_']).next().unwrap_or(name);
         let is_secret = name.starts_with("secrets.")
             || name.starts_with("environment.") && SECRET_WORDS.contains(&last_word);
+
         let text = match value {
             Value::Object(members) => {
                 for (member, value) in members {
@@ -148,18 +152,19 @@ impl Facts {
 }
 
 impl Run {
-    /// The state of the repository with its job file or its folder.
+    /// Returns the state of the Git repository that holds the run's job file or folder.
     pub fn git(&self) -> Option<&Git> {
         let (spec, status) = self.workload.as_ref()?;
         status.provenance.git.as_deref().or(spec.origin()?.git.as_deref())
     }
 
-    /// The id of the run that it repeats.
+    /// Returns the id of the original run, if this is a rerun.
     pub fn repeats(&self) -> Option<&str> {
-        Some(&self.workload.as_ref()?.0.origin()?.repeats.as_ref()?.run)
+        let (spec, _) = self.workload.as_ref()?;
+        Some(&spec.origin()?.repeats.as_ref()?.run)
     }
 
-    /// What a rerun has found to be different from its original, in sentences.
+    /// Returns a sentence for each difference between a rerun and its original.
     pub fn changes(&self) -> Vec<String> {
         let Some((spec, status)) = &self.workload else { return Vec::new() };
         let repeated = spec.origin().and_then(|origin| origin.repeats.as_ref());
@@ -168,18 +173,21 @@ impl Run {
             .unwrap_or_default()
     }
 
-    /// Names the list of its Python packages in the store.
+    /// Returns the digest that identifies the run's Python package list in the store.
     pub fn packages_digest(&self) -> Option<&str> {
-        Some(&self.workload.as_ref()?.1.provenance.packages.as_ref()?.digest)
+        let (_, status) = self.workload.as_ref()?;
+        Some(&status.provenance.packages.as_ref()?.digest)
     }
 
-    /// The source of a job or command, in the tags with which MLflow's clients describe that of other runs.
+    /// Describes a job's or command's source with the tags that MLflow clients set on their own
+    /// runs.
     pub fn source_tags(&self) -> BTreeMap<String, String> {
         let name = match &self.workload {
             Some((Spec::Job(job), _)) => job.algorithm.clone(),
             Some((Spec::Command(command), _)) => workload::program(command),
             _ => return BTreeMap::new(),
         };
+
         let Git { commit, branch, remote, has_changes } = self.git().cloned().unwrap_or_default();
         let tags = [
             ("name", Some(shown::clip(&name, 500))),
@@ -194,7 +202,8 @@ impl Run {
         tags.into_iter().filter_map(tag).collect()
     }
 
-    /// Everything that is known about it, by section and name. If `lists` lacks its packages, only their digest is named.
+    /// Returns all attributes, sorted by section and name. If `package_lists` lacks the run's
+    /// packages, only their digest is listed.
     pub fn facts(&self, lists: &PackageLists) -> Vec<Fact> {
         let mut facts = Facts::default();
         for (name, value) in &self.parameters {
@@ -203,11 +212,13 @@ impl Run {
         for (name, value) in &self.metrics {
             facts.add(Section::Metrics, name, Some(value));
         }
+
         self.tracking.datasets.iter().for_each(|data| self.add_data(&mut facts, data));
         self.add_source(&mut facts);
         for made in self.tracking.models.iter().filter(|link| link.step.is_some()) {
             facts.add(Section::Model, "logged models", Some(&made.model));
         }
+
         let start = self.workload.as_ref().map_or(Some(self.created_ms), |(_, it)| it.started_ms);
         let took = start.zip(self.ended_ms).map(|(start, end)| end.saturating_sub(start));
         facts.add(Section::Cost, "seconds", took.map(seconds));
@@ -216,19 +227,21 @@ impl Run {
             add_packages(&mut facts, &status.provenance, lists);
             add_results(&mut facts, spec, status);
         }
+
         facts.0.into_iter().map(|((section, name), value)| Fact { section, name, value }).collect()
     }
 
     fn add_data(&self, facts: &mut Facts, data: &Dataset) {
         let Dataset { name, digest, .. } = data;
         let digest = match data.digest_of() {
-            // Two of these must not look equal.
+            // Include the run id, so that two unknown digests never look equal.
             Some(DigestOf::Nothing) => format!("not known for {}", self.id),
             None | Some(DigestOf::Content) => digest.clone(),
             Some(of) => format!("{digest} (of {})", json!(of).as_str().unwrap_or_default()),
         };
         facts.add(Section::Data, &format!("{name} digest"), Some(digest));
         facts.add(Section::Data, name, Some(data.address()));
+
         let size = data.figure("files").as_u64().zip(data.figure("bytes").as_u64());
         let size =
             size.map(|(files, it)| format!("{}, {}", count(files, "file"), shown::bytes(it)));
@@ -236,7 +249,7 @@ impl Run {
     }
 
     fn add_source(&self, facts: &mut Facts) {
-        // What a program has logged counts if the cluster knows nothing.
+        // Fall back to the program's logged tags if the cluster has no Git information.
         let tags = self.source_tags();
         let tags = if self.git().is_some() { &tags } else { &self.tags };
         for (name, tag) in [
@@ -247,6 +260,7 @@ impl Run {
         ] {
             facts.add(Section::Source, name, tags.get(tag));
         }
+
         facts.add(Section::Source, "repeats", self.repeats());
         match &self.workload {
             Some((Spec::Command(command), status)) => {
@@ -271,6 +285,7 @@ impl Run {
             }
             Spec::Command(command) => {
                 members["channels"] = Value::Null;
+
                 let mut shown = command.clone();
                 let mut options = Vec::from_iter(options::by_name(&command.argv));
                 options.retain(|(name, _)| self.parameters.contains_key(name));
@@ -281,7 +296,8 @@ impl Run {
             }
             Spec::Replicas(_) => BTreeMap::new(),
         };
-        // They are known before it starts.
+
+        // Channel URIs are known before the run starts.
         channels.iter().for_each(|(name, uri)| facts.add(Section::Data, name, Some(uri)));
         for (name, value) in members.as_object().into_iter().flatten() {
             if !NO_SETTINGS.contains(&name.as_str()) {
@@ -294,6 +310,7 @@ impl Run {
 fn add_packages(facts: &mut Facts, found: &Provenance, lists: &PackageLists) {
     facts.add(Section::Packages, "Cohort", found.version.as_ref());
     facts.add(Section::Packages, "Image", found.image.as_ref());
+
     let Some(list) = &found.packages else { return };
     let Some(packages) = lists.get(&list.digest) else {
         let text = format!("{} with the digest {}", list.count, list.digest);
@@ -310,6 +327,7 @@ fn add_results(facts: &mut Facts, spec: &Spec, status: &JobStatus) {
     let total = status.cost.total();
     facts.add(Section::Cost, "rank-seconds", (total.rank_ms > 0).then(|| seconds(total.rank_ms)));
     facts.add(Section::Cost, "paid", (total.priced_ms > 0).then(|| shown::amount(total.paid)));
+
     let version = status.model_version.map(|version| format!("{}:{version}", spec.name()));
     facts.add(Section::Model, "name", version);
     if let Some(model) = &status.model {

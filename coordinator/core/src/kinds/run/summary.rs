@@ -1,4 +1,4 @@
-//! One view of jobs, commands and the runs of programs outside the cluster, for all fronts.
+//! A unified view of jobs, commands and external runs, shared by all frontends.
 
 use std::collections::BTreeMap;
 
@@ -18,39 +18,41 @@ use crate::kinds::{Kind, RecordOf, Row};
 pub struct Run {
     /// One of [`api::tracking::RUN_KINDS`].
     pub kind: &'static str,
-    /// Unique among all runs.
+    /// The id, unique among all runs.
     pub id: String,
-    /// What people call it. It can be any text.
+    /// The display name, which can be any string.
     pub name: String,
-    /// Who has created it.
+    /// The user who created the run.
     pub user: String,
-    /// The id of its experiment.
+    /// The id of the run's experiment.
     pub experiment: String,
-    /// Its state.
+    /// The run's phase.
     pub phase: Phase,
-    /// Why.
+    /// Why the run is in this phase.
     pub reason: String,
-    /// When it was submitted, or when a run outside the cluster began.
+    /// When the run was submitted or, for an external run, when it started.
     pub created_ms: u64,
-    /// When it ended.
+    /// When the run ended.
     pub ended_ms: Option<u64>,
-    /// Those of its specification, and those that were logged.
+    /// The parameters from the specification, plus the logged ones.
     pub parameters: BTreeMap<String, String>,
     /// The last value of each metric.
     pub metrics: BTreeMap<String, f64>,
-    /// Its tags.
+    /// The run's tags.
     pub tags: BTreeMap<String, String>,
-    /// What was logged. In what a client returns, `is_discarded` is also true if its experiment is discarded.
+    /// The logged data. In runs returned by a client, `is_discarded` is also true if the experiment
+    /// is discarded.
     pub tracking: Tracking,
-    /// Absent: it runs outside the cluster. The status has an empty `tracking`.
+    /// The specification and status, or `None` for an external run. The status's own `tracking` is
+    /// empty.
     pub workload: Option<(Spec, JobStatus)>,
 }
 
 impl Run {
-    /// Reads the record of a run.
+    /// Parses a run from its stored record.
     ///
     /// # Errors
-    /// If it is no record of this kind.
+    /// Fails if `json` is not a record of this kind.
     pub fn read(kind: &str, json: &[u8]) -> serde_json::Result<Self> {
         match kind {
             KIND_JOB => Self::of_workload::<Job>(json),
@@ -67,9 +69,10 @@ impl Run {
         json: &[u8],
     ) -> serde_json::Result<Self> {
         let mut record: RecordOf<K> = serde_json::from_slice(json)?;
-        // First, so that no columns are made of it.
+        // Take the tracking data first, so that `row` does not build columns from it.
         let tracking = std::mem::take(&mut record.status.tracking);
         let mut run = Self::of(K::NAME, &record, K::row(&record), tracking);
+
         for (name, value) in workload::metrics(&record.status) {
             run.metrics.entry(name).or_insert(value);
         }
@@ -81,6 +84,7 @@ impl Run {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             Some((column.strip_prefix("hyperparameters.")?.to_owned(), text))
         };
+
         Self {
             kind,
             id: record.id.clone(),

@@ -1,29 +1,33 @@
-//! Cron expressions, as in a crontab or as at AWS. The library `croner` finds their times; the forms of AWS that it lacks are
-//! rewritten for it.
+//! Parses cron expressions in crontab or AWS syntax. The `croner` library computes the times; AWS
+//! forms that it lacks are rewritten first.
 
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::ZonedDateTime;
 
+use super::TimingError;
+
 const BYTES_MAX: usize = 1_000;
 const MONTHS: [&str; 12] =
     ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"];
-/// The first and the last value of the minute, the hour, the day and the month.
+/// The minimum and maximum of the minute, hour, day and month fields.
 const LIMITS: [(u32, u32); 4] = [(0, 59), (0, 23), (1, 31), (1, 12)];
 const DAY: usize = 2;
 const WEEKDAY: usize = 4;
 
-/// A valid expression.
+/// A parsed cron expression.
 #[derive(Debug)]
 pub(super) struct Cron {
     pattern: croner::Cron,
-    /// The 3 of the day `L-3`. The pattern then has every day that this can be in some month.
+    /// The `N` in a day field `L-N`. The pattern then matches every day that this could be in any
+    /// month.
     before_last: Option<i8>,
 }
 
 impl Cron {
-    /// Five fields as in a crontab, or `cron(…)` as at AWS: with a year, and Sunday as day 1. Six bare fields are refused,
-    /// because programs disagree on whether they begin with seconds or end with a year.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    /// Parses five crontab fields, or AWS's `cron(…)`, which adds a year and counts Sunday as
+    /// day 1. Six bare fields are refused, because tools disagree on whether they begin with
+    /// seconds or end with a year.
+    pub(super) fn parse(text: &str) -> Result<Self, TimingError> {
         let aws = text.trim().strip_prefix("cron(").and_then(|rest| rest.strip_suffix(')'));
         let fields: Vec<&str> = aws.unwrap_or(text).split_whitespace().collect();
         let wrong = |problem: String| {
@@ -39,8 +43,9 @@ impl Cron {
                 }
                 None => "MINUTE HOUR DAY MONTH WEEKDAY, such as `30 2 * * mon-fri`",
             };
-            format!("the cron expression `{text:.80}` {problem}: expected {expected}")
+            TimingError::InvalidCron { expression: text.to_owned(), problem, expected }
         };
+
         let rewritten = |at: usize| match aws {
             Some(_) => of_aws(at, &fields[at].to_uppercase()),
             None => fields[at].to_owned(),
@@ -53,6 +58,7 @@ impl Cron {
             }
             _ => return Err(wrong(format!("has {}", crate::text::count(fields.len(), "field")))),
         };
+
         let parser = CronParser::builder()
             .seconds(Seconds::Optional)
             .year(Year::Optional)
@@ -69,25 +75,29 @@ impl Cron {
             ("weekday", weekdays, 7),
             ("year", "a year", u32::MAX),
         ];
-        // Each field alone, so that the message can name it.
+
+        // Parse each field separately, so that the error can name it.
         let each = fields.iter().zip(ranges).enumerate().filter(|_| fields.len() > 1);
         for (at, (field, (name, range, step_max))) in each {
             let mut alone = vec!["*".to_owned(); fields.len()];
             alone[at] = rewritten(at);
-            let problem = |what| {
-                format!(
-                    "the cron expression `{text:.80}` is invalid: the {name} `{field:.40}` {what}"
-                )
+            let problem = |what| TimingError::InvalidCronField {
+                expression: text.to_owned(),
+                name,
+                value: field.to_string(),
+                problem: what,
             };
             if parser.parse(&format!("0 {}", alone.join(" "))).is_err() {
                 return Err(problem(format!("is not {range}, or a list, range or step of these")));
             }
+
             let steps =
                 field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
             if steps.max().is_some_and(|step| step > step_max) {
                 return Err(problem(format!("has a step beyond {range}: use a rate, such as 90m")));
             }
         }
+
         let before_last = aws.and_then(|_| days_before_last(fields[DAY]));
         if before_last.is_some() && !matches!(fields[WEEKDAY], "?" | "*") {
             return Err(wrong("names both a day before the last one and a weekday".into()));
@@ -96,7 +106,7 @@ impl Cron {
         Ok(Self { pattern, before_last })
     }
 
-    /// Its first time after `time`.
+    /// Returns the first occurrence after `time`.
     pub(super) fn after(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
         let mut found = self.pattern.find_next_occurrence(time, false).ok()?;
         while !self.has_day(&found) {
@@ -105,7 +115,7 @@ impl Cron {
         Some(found)
     }
 
-    /// Its last time up to `time`.
+    /// Returns the last occurrence at or before `time`.
     pub(super) fn at_or_before(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
         let mut found = self.pattern.find_previous_occurrence(time, true).ok()?;
         while !self.has_day(&found) {
@@ -125,11 +135,12 @@ fn days_before_last(day: &str) -> Option<i8> {
     (0..=30).contains(&days).then_some(days)
 }
 
-/// The field of AWS with this number, in a form that `croner` knows.
+/// Rewrites the AWS field at `index` into a form that `croner` supports.
 fn of_aws(at: usize, field: &str) -> String {
     if let Some(days) = days_before_last(field).filter(|_| at == DAY) {
         return format!("{}-{}", (28 - days).max(1), 31 - days);
     }
+
     let part = |part: &str| match (at, part) {
         // The last day of the week.
         (WEEKDAY, "L") => "SAT".to_owned(),
@@ -138,7 +149,7 @@ fn of_aws(at: usize, field: &str) -> String {
     Vec::from_iter(field.split(',').map(part)).join(",")
 }
 
-/// A range that wraps around as two ranges: the hours `22-5/3` are `22-23/3,1-5/3`.
+/// Splits a range that wraps around into two: the hours `22-5/3` become `22-23/3,1-5/3`.
 fn split_range(at: usize, part: &str) -> Option<String> {
     let (low, high) = *LIMITS.get(at)?;
     let value = |text: &str| {
@@ -146,10 +157,12 @@ fn split_range(at: usize, part: &str) -> Option<String> {
         let number = month.map_or_else(|| text.parse::<u32>().ok(), |(number, _)| Some(number));
         number.filter(|number| (low..=high).contains(number))
     };
+
     let (range, step) = part.split_once('/').unwrap_or((part, "1"));
     let (first, last) = range.split_once('-')?;
     let (first, last) = (value(first)?, value(last)?);
     let step = step.parse::<u32>().ok().filter(|step| *step > 0 && first > last)?;
+
     let again = low + (step - 1 - (high - first) % step);
     let second = (again <= last).then(|| format!(",{again}-{last}/{step}"));
     Some(format!("{first}-{high}/{step}{}", second.unwrap_or_default()))
@@ -166,6 +179,7 @@ mod tests {
                 let text = format!("cron(0 {first}-{last}/{step} * * ? *)");
                 let cron = Cron::parse(&text).expect("valid").pattern;
                 let found = (0..24).filter(|hour| cron.pattern.hour_match(*hour).expect("an hour"));
+
                 let mut expected: Vec<u32> =
                     (first..=last + 24).step_by(step).map(|hour| hour % 24).collect();
                 expected.sort_unstable();
@@ -188,7 +202,7 @@ mod tests {
             ("0 12 * * ? *", "inside cron(…)"),
             ("rate(5 minutes)", "--every"),
         ] {
-            let found = Cron::parse(text).expect_err("invalid");
+            let found = Cron::parse(text).expect_err("invalid").to_string();
             assert!(found.contains(told), "{found}");
         }
     }

@@ -1,4 +1,6 @@
-//! The times of a schedule, in milliseconds since the Unix epoch.
+//! Computes a schedule's run times, in milliseconds since the Unix epoch.
+
+mod error;
 
 use std::fmt;
 
@@ -7,14 +9,16 @@ use api::units::Span;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 
+pub use self::error::TimingError;
 use super::cron::Cron;
 
 /// Shortest time between two runs.
 const EVERY_MIN: Span = Span::seconds(1);
-/// Longest one: ten years.
+/// Longest time between two runs: ten years.
 const EVERY_MAX: Span = Span::seconds(3_660 * 86_400);
 
-/// What says when a schedule is due; see [`ScheduleSpec`](super::ScheduleSpec).
+/// The unparsed settings that determine when a schedule is due; see
+/// [`ScheduleSpec`](super::ScheduleSpec).
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[allow(missing_docs, reason = "see `ScheduleSpec`")]
 pub struct Timing<'a> {
@@ -26,7 +30,7 @@ pub struct Timing<'a> {
     pub zone: &'a str,
 }
 
-/// "30 2 * * * (Europe/Berlin)" or "every 15m until 2026-12-31".
+/// Formats as "30 2 * * * (Europe/Berlin)" or "every 15m until 2026-12-31".
 impl fmt::Display for Timing<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.every, self.at) {
@@ -39,7 +43,7 @@ impl fmt::Display for Timing<'_> {
     }
 }
 
-/// When a schedule is due.
+/// A parsed schedule that yields run times.
 #[derive(Debug)]
 pub struct Times {
     rule: Rule,
@@ -51,43 +55,43 @@ pub struct Times {
 #[derive(Debug)]
 enum Rule {
     Cron(Box<Cron>),
-    /// Milliseconds.
+    /// A fixed interval in milliseconds.
     Every(u64),
 }
 
 impl Times {
-    /// It needs exactly one of `cron`, `every` and `at`. The error is a message for the user.
-    pub fn parse(timing: Timing<'_>) -> Result<Self, String> {
+    /// Parses settings that have exactly one of `cron`, `every` and `at`. The error is a message
+    /// for the user.
+    pub fn parse(timing: Timing<'_>) -> Result<Self, TimingError> {
         let rule = match timing {
             Timing { cron: Some(cron), every: None, at: None, .. } => {
                 Rule::Cron(Box::new(Cron::parse(cron)?))
             }
             Timing { cron: None, every: Some(every), at: None, .. } => {
                 if !(EVERY_MIN..=EVERY_MAX).contains(&every) {
-                    return Err(format!(
-                        "a run every {every}: expected {EVERY_MIN} to {EVERY_MAX}"
-                    ));
+                    return Err(TimingError::IntervalOutOfRange { interval: every });
                 }
                 Rule::Every(every.as_millis())
             }
-            // A rate that ends with its first time.
+            // A single time is an interval schedule whose start and end are equal.
             Timing { cron: None, every: None, at: Some(_), start: None, end: None, .. } => {
                 Rule::Every(1)
             }
-            _ => return Err("expected either a cron expression, a rate or one time".into()),
+            _ => return Err(TimingError::AmbiguousTiming),
         };
+
         let zone = parse_zone(timing.zone)?;
         let [start, end] = [timing.start, timing.end]
             .map(|text| text.or(timing.at).map(|text| parse_time(text, &zone)).transpose());
         Ok(Self { rule, start: start?, end: end?.unwrap_or(u64::MAX), zone })
     }
 
-    /// The time with which a rate begins, if it has one.
+    /// Returns the start time of an interval schedule, if it has one.
     pub(super) fn first(&self) -> Option<u64> {
         self.start.filter(|start| matches!(self.rule, Rule::Every(_)) && *start <= self.end)
     }
 
-    /// The first time after `time`. A rate without a start counts from `time`.
+    /// Returns the first run time after `time`. An interval with no start counts from `time`.
     pub fn after(&self, time: u64) -> Option<u64> {
         let next = match (&self.rule, self.start) {
             (Rule::Cron(cron), start) => {
@@ -102,7 +106,7 @@ impl Times {
         next.filter(|next| *next <= self.end)
     }
 
-    /// The times from `first`, which is one of them, up to `now`, the newest first.
+    /// Returns the run times from `now` back to `first`, which must itself be a run time.
     pub fn back(&self, first: u64, now: u64) -> impl Iterator<Item = u64> {
         let at_or_before = move |time: u64| match &self.rule {
             Rule::Cron(cron) => {
@@ -111,18 +115,19 @@ impl Times {
             }
             Rule::Every(every) => Some(first + time.checked_sub(first)? / every * every),
         };
+
         let all = std::iter::successors(at_or_before(now.min(self.end)), move |time| {
             at_or_before(time.checked_sub(1)?)
         });
         all.take_while(move |time| *time >= first)
     }
 
-    /// "2026-03-29T03:00:00+02:00".
+    /// Formats a time like "2026-03-29T03:00:00+02:00".
     pub fn show(&self, time: u64) -> String {
         self.format(time, "%Y-%m-%dT%H:%M:%S%:z")
     }
 
-    /// A time in its zone, in a format of `strftime`.
+    /// Formats a time in the schedule's time zone with a `strftime` pattern.
     pub(crate) fn format(&self, time: u64, format: &str) -> String {
         let text = |time: ZonedDateTime| time.strftime(format).to_string();
         self.local(time).map(text).unwrap_or_default()
@@ -134,26 +139,24 @@ impl Times {
     }
 }
 
-/// "2026-03-29T01:00:00Z", which sorts as a text.
+/// Formats a time like "2026-03-29T01:00:00Z", which sorts chronologically as a string.
 pub(crate) fn in_utc(time: u64) -> Option<String> {
     Some(Timestamp::from_second((time / 1_000).try_into().ok()?).ok()?.to_string())
 }
 
-/// A time without an offset is one of the zone. A day alone means its beginning.
-fn parse_time(text: &str, zone: &TimeZone) -> Result<u64, String> {
+/// Parses a time, in `zone` unless it has an offset. A bare date means the start of that day.
+fn parse_time(text: &str, zone: &TimeZone) -> Result<u64, TimingError> {
     let time =
         text.parse::<Timestamp>().ok().or_else(|| zone.to_timestamp(text.parse().ok()?).ok());
     let time = time.and_then(|time| time.as_millisecond().try_into().ok());
-    time.ok_or_else(|| {
-        format!("{} is no time: expected one such as 2026-03-30T02:30", crate::text::quoted(text))
-    })
+    time.ok_or_else(|| TimingError::InvalidTime { text: crate::text::quoted(text) })
 }
 
 fn millis(time: &ZonedDateTime) -> Option<u64> {
     time.timestamp().as_millisecond().try_into().ok()
 }
 
-fn parse_zone(name: &str) -> Result<TimeZone, String> {
+fn parse_zone(name: &str) -> Result<TimeZone, TimingError> {
     let all = TimeZoneDatabase::bundled();
     all.get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         let name = format!("{name:.80}");
@@ -161,12 +164,14 @@ fn parse_zone(name: &str) -> Result<TimeZone, String> {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let city = format!("/{}", name.to_lowercase().replace(' ', "_"));
         let of_city = names.iter().copied().find(|full| full.to_lowercase().ends_with(&city));
-        // An abbreviation or an offset is similar to zones that are somewhere else.
+
+        // Suggest only for `Area/City` names: the nearest match for an abbreviation or offset would
+        // be an unrelated zone.
         match of_city.or_else(|| nearest(&name, &names).filter(|_| name.contains('/'))) {
-            Some(near) => format!("there is no time zone `{name}`: did you mean `{near}`?"),
-            None => {
-                format!("there is no time zone `{name}`: expected a name such as `Europe/Berlin`")
+            Some(near) => {
+                TimingError::MisspelledZone { name: name.clone(), suggestion: near.to_owned() }
             }
+            None => TimingError::UnknownZone { name: name.clone() },
         }
     })
 }
@@ -187,7 +192,7 @@ mod tests {
     #[test]
     fn times_follow_the_clock_on_the_wall() {
         for (cron, from, expected) in [
-            // 02:30 does not exist on this day, and exists twice on the next one of the table.
+            // 02:30 does not exist on the first case's day, and occurs twice on the second's.
             ("30 2 * * *", "03-28T12", "03-29T03:00:00+02:00 03-30T02:30:00+02:00"),
             ("30 2 * * *", "10-24T12", "10-25T02:30:00+02:00 10-26T02:30:00+01:00"),
             ("30 * * * *", "10-25T00", "10-25T02:30:00+02:00 10-25T02:30:00+01:00"),
@@ -226,13 +231,14 @@ mod tests {
             let (times, all) = first(&format!("cron({cron})"), "UTC", "2026-01-02T23:10Z", 3);
             let shown: Vec<String> =
                 all.iter().map(|time| times.show(*time)[5..16].into()).collect();
+
             assert_eq!(shown.join(" "), expected, "{cron}");
             assert!(times.show(all[0]).starts_with("2026"), "{cron}");
             assert!(times.back(all[0], all[2]).eq(all.iter().copied().rev()), "{cron}");
         }
     }
 
-    /// AWS does not say where they begin, and stored schedules must keep their times.
+    /// AWS does not specify where year steps begin, and stored schedules must keep their times.
     #[test]
     fn steps_of_years_without_a_start_are_the_multiples() {
         for (years, expected) in
@@ -262,6 +268,7 @@ mod tests {
                 std::iter::successors(times.after(0), |it| times.after(*it)).collect();
             let shown: Vec<String> =
                 all.iter().map(|time| times.show(*time)[8..13].into()).collect();
+
             assert_eq!(shown.join(" "), expected, "{timing}");
             assert!(times.back(all[0], u64::MAX).eq(all.iter().copied().rev()), "{timing}");
             assert_eq!(times.after(all[0] + 5), all.get(1).copied(), "{timing}");

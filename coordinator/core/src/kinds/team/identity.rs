@@ -1,4 +1,5 @@
-//! The identities of workers, and the invitations with which hosts get them. Deleting a record revokes it.
+//! Worker identities, and the invitations through which hosts obtain them. Deleting either record
+//! revokes it.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -9,44 +10,47 @@ use crate::kinds::{Hooks, Kind, Plan, RecordOf, Row, View};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// Lets the worker of its name connect without the cluster's token.
+/// The record kind that lets the worker with the same name connect without the cluster's token.
 #[derive(Debug)]
 pub struct WorkerIdentity;
 
-/// The hashes of what a worker shows.
+/// The hashes of the credentials that a worker presents.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hashes {
-    /// Of its key.
+    /// The hash of the worker's key.
     pub key: String,
-    /// Of its certificate; empty: the cluster has no TLS.
+    /// The hash of the worker's certificate. Empty if the cluster has no TLS.
     pub certificate: String,
 }
 
-/// What is accepted of it.
+/// The credentials accepted for a worker, and their scope.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IdentitySpec {
     /// The newest key and certificate.
     pub present: Hashes,
-    /// Those before a renewal. They hold until the worker has connected with the newest.
+    /// The credentials from before a renewal, valid until the worker connects with the new ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<Hashes>,
-    /// The only project that it may serve, because the jobs of that one can read its key. It never changes.
+    /// The only project that the worker may serve, because that project's jobs can read its key.
+    /// Never changes once set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
-    /// The invitation with which its host has joined. It ends with the identity, because the host still has it.
+    /// The invitation that the host joined with. It is revoked with the identity, because the host
+    /// still has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
 }
 
 impl IdentitySpec {
-    /// The two are files that are copied one after the other, so either may be the former one.
+    /// Returns whether these credentials are valid. The key and certificate files are replaced one
+    /// at a time, so either may still be the previous one.
     pub fn accepts(&self, shown: &Hashes) -> bool {
         self.has_key(&shown.key) && self.both().any(|it| it.certificate == shown.certificate)
     }
 
-    /// Whether this is the hash of one of its keys.
+    /// Returns whether `hash` matches the current or previous key.
     pub fn has_key(&self, hash: &str) -> bool {
         self.both().any(|it| it.key == hash)
     }
@@ -57,12 +61,13 @@ impl IdentitySpec {
 }
 
 impl WorkerIdentity {
-    /// How the credentials of tasks name it. A later worker of the same name is another one.
+    /// Returns the label that names this identity in task credentials. A later worker with the same
+    /// name gets a different label.
     pub fn label(record: &RecordOf<Self>) -> String {
         format!("{}_{}", record.id, record.created_ms)
     }
 
-    /// Whether the identity with this label still exists.
+    /// Returns whether the identity with this label still exists.
     pub(crate) fn holds(records: &Records, label: &str) -> bool {
         let name = label.split('_').next().unwrap_or_default();
         read::<Self>(records, name).is_some_and(|found| Self::label(&found) == label)
@@ -100,16 +105,18 @@ impl Kind for WorkerIdentity {
         if let Some(project) = old.and_then(|old| old.spec.project.clone()) {
             record.spec.project = Some(project);
         }
+
         let has_ended = |id: &String| read::<Invitation>(view.records(), id).is_none();
         match old {
             Some(old) => record.spec.invitation.clone_from(&old.spec.invitation),
-            // It has ended while the host was joining.
+            // The invitation ended while the host was joining.
             None if record.spec.invitation.as_ref().is_some_and(has_ended) => {
                 let text = "the invitation has ended: `cluster invite` creates another one";
                 return Err(Refusal::Conflict(text.into()));
             }
             None => {}
         }
+
         let text = "a worker can have its own identity only while roles are on: first run `cluster roles on --strict`";
         if are_on(view.records()) { Ok(()) } else { Err(Refusal::Conflict(text.into())) }
     }
@@ -123,33 +130,35 @@ impl Kind for WorkerIdentity {
     }
 }
 
-/// Counts the hosts that join with one invitation. It is removed when that expires.
+/// The record kind that counts the hosts that join with one invitation. The record is removed when
+/// the invitation expires.
 #[derive(Debug)]
 pub struct Invitation;
 
-/// A certificate for a host that is yet to join. Coordinators cannot sign any: they do not have the authority's key.
+/// A certificate issued in advance for a host that has yet to join. Coordinators cannot sign one,
+/// because they lack the authority's key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Issued {
-    /// As in [`Hashes`].
+    /// The certificate's hash, as in [`CredentialHashes`].
     pub hash: String,
-    /// It and its key, encrypted with the pass of the invitation.
+    /// The certificate and its key, encrypted with the invitation's secret.
     pub sealed: String,
 }
 
-/// Its limits.
+/// The limits and usage of an invitation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct InvitationSpec {
-    /// When it expires.
+    /// When the invitation expires.
     pub expires_ms: u64,
     /// How many hosts can join.
     pub uses: u32,
-    /// How many have.
+    /// How many hosts have joined.
     pub used: u32,
-    /// Whether they get an identity instead of the token.
+    /// Whether hosts get their own identity instead of the cluster's token.
     pub gives_identity: bool,
-    /// One for each use, if they do and the cluster has TLS.
+    /// One certificate per use, if hosts get identities and the cluster has TLS.
     pub certificates: Vec<Issued>,
 }
 

@@ -1,4 +1,5 @@
-//! Keys. A record has no secret: that follows from its id and the cluster's token. Deleting the record revokes the key.
+//! Users' API keys. A record holds no secret: the secret is derived from its id and the cluster's
+//! token. Deleting the record revokes the key.
 
 use api::ids::Name;
 use api::records::{AnyRecord, Reference};
@@ -14,33 +15,35 @@ use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// Keys of one user.
+/// Maximum number of keys per user.
 const KEYS_MAX: usize = 200;
-/// An expired key stays so long, so that its user is told why it is refused.
+/// How long an expired key's record is kept, so that its user can be told why it is refused.
 const KEPT_MS: u64 = 30 * 86_400_000;
 
-/// A key of a user. Its name is only a label.
+/// The record kind for API keys. A key's name is only a label.
 #[derive(Debug)]
 pub struct Key;
 
-/// Whose key it is, and its limits. No request changes them.
+/// A key's user and restrictions. Requests cannot change them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeySpec {
-    /// Its user; in a request, empty means the caller.
+    /// The key's user. In a request, empty means the caller.
     pub user: String,
-    /// When it expires; absent: never.
+    /// When the key expires. `None` means never.
     pub expires_ms: Option<u64>,
-    /// It can only call this endpoint.
+    /// The only endpoint that the key can call.
     pub endpoint: Option<Name>,
-    /// Most requests per second.
+    /// Maximum requests per second.
     pub rate: Option<u32>,
-    /// The endpoint must be of this project. Absent: of the first that has one of this name.
+    /// The project that the endpoint must belong to. `None` means the first project to have an
+    /// endpoint with that name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
 }
 
-/// An endpoint is removed. Its keys stay with its project, whoever takes the name.
+/// Binds a removed endpoint's keys to its project, so that they do not work for another project
+/// that reuses the name.
 pub(crate) fn bind_keys(draft: &mut Draft, records: &Records, endpoint: &AnyRecord) {
     for mut key in all::<Key>(records) {
         if key.spec.endpoint.as_ref() == Some(&endpoint.name) && key.spec.project.is_none() {
@@ -50,7 +53,7 @@ pub(crate) fn bind_keys(draft: &mut Draft, records: &Records, endpoint: &AnyReco
     }
 }
 
-/// A project is removed, and with it the keys for its endpoints.
+/// Revokes the keys for a removed project's endpoints.
 pub(super) fn revoke_keys(draft: &mut Draft, records: &Records, project: &str) {
     for key in all::<Key>(records) {
         if key.spec.project.as_deref() == Some(project) {
@@ -65,11 +68,12 @@ impl Kind for Key {
     const FIRST: [&'static str; 2] = super::Roles::FIRST;
     const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
     type Spec = KeySpec;
-    /// Whether it has expired, for lists.
+    /// Whether the key has expired, for display in lists.
     type Status = bool;
 
     fn id(_: &Name, _: &KeySpec, view: &View<'_>) -> Result<String, Refusal> {
-        // With the time, because a cluster that is restored from a backup counts its transactions again.
+        // The id includes the time, because a cluster restored from a backup reuses transaction
+        // numbers.
         Ok(format!("key-{:x}{:x}", view.now.0, view.records().applied()))
     }
 
@@ -81,6 +85,7 @@ impl Kind for Key {
         if former.is_some() {
             return Err(Refusal::Conflict("a key cannot be changed: create another one".into()));
         }
+
         if key.spec.user.is_empty() {
             key.spec.user.clone_from(&view.user);
         }
@@ -94,6 +99,7 @@ impl Kind for Key {
                 quoted(user)
             )));
         }
+
         if let Some(project) = &key.spec.project {
             super::check_exists(view.records(), project)?;
         }
@@ -105,6 +111,7 @@ impl Kind for Key {
                 "user `{user}` has {KEYS_MAX} keys already: revoke some with `cluster key revoke`"
             )));
         }
+
         key.owner.clone_from(user);
         key.parent = Some(Reference { kind: User::NAME.to_owned(), id: user.clone() });
         Ok(())

@@ -1,4 +1,5 @@
-//! The places that are closed to all projects: backups and former stores, which have the data of all of them.
+//! Storage locations that are closed to all projects: backups and previous stores, which hold every
+//! project's data.
 
 use api::spec::buckets::{is_object, object_path};
 use serde::{Deserialize, Serialize};
@@ -9,22 +10,24 @@ use crate::kinds::{Hooks, Kind, RecordOf, Row, View};
 use crate::records::Records;
 use crate::text::quoted;
 
-/// Every request for an object is compared with all of them.
+/// The number of closed locations is limited because every object request is checked against all of
+/// them.
 const PLACES_MAX: usize = 5_000;
 
-/// The one record that says which places are nobody's. Earlier releases do not know its kind, and leave it alone.
+/// The kind of the single record that lists closed locations. Earlier releases do not know this
+/// kind, and leave it alone.
 #[derive(Debug)]
 pub struct Places;
 
-/// What it says. It counts while roles are on.
+/// The location restrictions, which apply while roles are enabled.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlacesSpec {
-    /// Folders and addresses in buckets, as [`plain`] writes them.
+    /// The closed folders and bucket URIs, as produced by [`normalize_uri`].
     pub closed: Vec<String>,
-    /// A bucket that no project has claimed is nobody's, too.
+    /// Whether unclaimed buckets are closed too.
     pub is_strict: bool,
-    /// Where webhooks may go then.
+    /// The allowed webhook destinations in strict mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub webhooks: Vec<String>,
 }
@@ -60,6 +63,7 @@ impl Kind for Places {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
         }
+
         check(&record.spec.closed)
             .and(webhooks::check(&record.spec.webhooks))
             .map_err(Refusal::Invalid)
@@ -71,13 +75,13 @@ impl Kind for Places {
     }
 }
 
-/// The rest of an address, if it is this folder or below it.
+/// Returns `uri` relative to `folder`, or `None` unless it is that folder or inside it.
 pub(crate) fn below<'a>(uri: &'a str, folder: &str) -> Option<&'a str> {
     let rest = uri.strip_prefix(folder).filter(|_| !folder.is_empty())?;
     rest.strip_prefix('/').or(rest.is_empty().then_some(rest))
 }
 
-/// An address without empty parts, which some servers drop, and without a slash at its end.
+/// Removes a trailing slash, `.` segments and empty segments (which some servers drop) from a URI.
 pub fn plain(uri: &str) -> String {
     let (scheme, path) = uri.split_once("://").unwrap_or_default();
     let root = if scheme == "file" { "/" } else { "" };
@@ -85,12 +89,12 @@ pub fn plain(uri: &str) -> String {
     format!("{scheme}://{root}{}", Vec::from_iter(parts).join("/"))
 }
 
-/// All of them.
+/// Returns all closed locations.
 pub fn all(records: &Records) -> Vec<String> {
     read::<Places>(records, Places::ID).map(|found| found.spec.closed).unwrap_or_default()
 }
 
-/// Closes a place. One that is inside another needs no entry.
+/// Adds a closed location. A location inside another needs no entry of its own.
 pub fn close(places: &mut Vec<String>, uri: &str) {
     let place = plain(uri);
     if !places.iter().any(|known| below(&place, known).is_some()) {
@@ -99,13 +103,14 @@ pub fn close(places: &mut Vec<String>, uri: &str) {
     }
 }
 
-/// The error is a message for the user.
+/// Validates the closed locations. The error is a message for the user.
 fn check(places: &[String]) -> Result<(), String> {
     if places.len() > PLACES_MAX {
         return Err(format!(
             "{PLACES_MAX} places are closed already: close the folder that has them all with `cluster roles close`"
         ));
     }
+
     let is_fit = |place: &&String| {
         let path = object_path(place).or_else(|| place.strip_prefix("file:///"));
         path.is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
@@ -116,25 +121,27 @@ fn check(places: &[String]) -> Result<(), String> {
     })
 }
 
-/// The closed place that has some of the objects which begin with an address.
+/// Returns a closed location that holds some of the objects selected by the prefix `uri`.
 pub(crate) fn reached(records: &Records, uri: &str) -> Option<String> {
     let closed = read::<Places>(records, Places::ID)?.spec.closed;
     let (store, address) = (&store(records), plain(uri));
-    // The key `mon` also selects `monday/`. The names of buckets and files are always whole.
+
+    // The key `mon` also selects `monday/`. Bucket and file names only match in full.
     let is_prefix = is_object(uri)
         && !uri.ends_with('/')
         && object_path(&address).is_some_and(|path| path.contains('/'));
     let is_in_store = below(&address, store).is_some();
+
     closed.into_iter().find(|place| {
         let overlaps = below(&address, place).is_some()
             || below(place, &address).is_some()
             || (is_prefix && place.starts_with(&address));
-        // The store has its own rules, also if it is inside a former one.
+        // The current store has its own rules, even if it lies inside a previous store.
         overlaps && !(is_in_store && below(store, place).is_some())
     })
 }
 
-/// Why an address is refused, if it reaches a closed place.
+/// Returns the error message for a URI that overlaps a closed location.
 pub(crate) fn refusal(records: &Records, uri: &str) -> Option<String> {
     let (uri, place) = (quoted(uri), quoted(&reached(records, uri)?));
     Some(format!(

@@ -1,5 +1,7 @@
 //! Projects. Every record belongs to one. The default project needs no record.
 
+mod error;
+
 use std::path::{Component, PathBuf};
 
 use api::budget::{Budget, Standing};
@@ -9,6 +11,7 @@ use api::records::{DEFAULT_PROJECT, Desired, stored_project};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+pub use self::error::ProjectSpecError;
 use super::{SHARED, User, all, key, read, removed, row};
 use crate::decision::Refusal;
 use crate::kinds::Hooks;
@@ -18,69 +21,69 @@ use crate::ownership::Ownership;
 use crate::records::{Belongs, Records};
 use crate::text::{clip, quoted};
 
-/// Moves the files of a project that is being removed out of the reach of all projects.
+/// The task that moves a removed project's files out of the reach of all projects.
 pub static SET_ASIDE: TaskType<Leftovers, ()> = TaskType::light("set its files aside");
-/// The pause after that has failed.
+/// The delay before that task is retried.
 const SET_ASIDE_PAUSE_MS: u64 = 10_000;
 /// How often the spending of a project is compared with its budget.
 const BUDGET_MS: u64 = 2_000;
 const PROJECTS_MAX: usize = 1_000;
-/// Largest specification as JSON.
+/// Maximum JSON size of a specification.
 const SPEC_BYTES_MAX: usize = 64 << 10;
 
-/// A project. Its record belongs to itself.
+/// The record kind for projects. A project's record belongs to that same project.
 #[derive(Debug)]
 pub struct Project;
 
-/// What administrators say about a project.
+/// A project's settings, managed by administrators.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectSpec {
-    /// Any text.
+    /// A free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// The folders of the hosts that its records may name while roles are on.
+    /// The host folders that the project's records may use while roles are enabled.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<PathBuf>,
-    /// Its share of the cluster.
+    /// The project's share of the cluster.
     #[serde(skip_serializing_if = "Quota::is_empty")]
     pub queue: Quota,
-    /// What it may spend.
+    /// The project's spending limit.
     #[serde(skip_serializing_if = "Budget::is_empty")]
     pub budget: Budget,
-    /// What becomes of its old runs and models.
+    /// The cleanup rules for old runs and models.
     #[serde(skip_serializing_if = "Rules::is_empty")]
     pub cleanup: Rules,
 }
 
 impl ProjectSpec {
-    /// Checks the values, for a cluster with this store.
-    pub fn check(&self, store: &str) -> Result<(), String> {
+    /// Validates the settings for a cluster with this store.
+    pub fn check(&self, store: &str) -> Result<(), ProjectSpecError> {
         let bytes = json!(self).to_string().len();
         if bytes > SPEC_BYTES_MAX {
-            return Err(format!("it has {bytes} bytes, expected at most {SPEC_BYTES_MAX}"));
+            return Err(ProjectSpecError::TooLarge { bytes });
         }
+
         let is_unfit = |folder: &&PathBuf| {
             folder.is_relative() || folder.components().any(|part| part == Component::ParentDir)
         };
         if let Some(folder) = self.folders.iter().find(is_unfit) {
             let found = quoted(&folder.to_string_lossy());
-            return Err(format!(
-                "found the folder {found}, expected an absolute path without `..`"
-            ));
+            return Err(ProjectSpecError::InvalidFolder { folder: found });
         }
+
         self.queue.check()?;
         self.budget.check()?;
-        self.cleanup.check(store)
+        Ok(self.cleanup.check(store)?)
     }
 }
 
-/// The input of [`SET_ASIDE`].
+/// The input of [`SET_ASIDE_TASK`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Leftovers {
     /// The name of the project.
     pub project: String,
-    /// The new name of its folder among those of the projects. No project can have it.
+    /// The new name for the project's folder. It is not a valid project name.
     pub folder: String,
     /// The cluster's place in its store, where other clusters may have a project of this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,24 +91,24 @@ pub struct Leftovers {
 }
 
 impl Leftovers {
-    /// Those of a project.
+    /// Describes the files of the project with this record.
     pub fn of(record: &RecordOf<Project>) -> Self {
         let folder = format!("{}.removed-{}", record.id, record.created_ms);
         Self { project: record.id.clone(), folder, ownership: None }
     }
 }
 
-/// The specification of a project. One without a record has the defaults.
+/// Returns a project's specification, or the defaults if it has no record.
 pub fn project(records: &Records, name: &str) -> ProjectSpec {
     read::<Project>(records, name).map(|found| found.spec).unwrap_or_default()
 }
 
-/// The projects that have a record.
+/// Returns the projects that have a record.
 pub fn projects(records: &Records) -> Vec<RecordOf<Project>> {
     all::<Project>(records)
 }
 
-/// Whether there is a project with this name.
+/// Checks that a project with this name exists.
 pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal> {
     if name == DEFAULT_PROJECT || read::<Project>(records, name).is_some() {
         return Ok(());
@@ -116,17 +119,20 @@ pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal>
     )))
 }
 
-/// Whether a record of this version was written for an earlier project than the one that has the name now.
+/// Returns whether a record at `version` was written for an earlier, removed project with the same
+/// name.
 pub(crate) fn is_of_earlier(records: &Records, name: &str, version: u64) -> bool {
     records.get_live(Project::NAME, name).is_some()
         && removed::read(records, Project::NAME, name).is_some_and(|it| version <= it.version)
 }
 
-/// The name stays taken until its files are out of the way. Meanwhile, a warning without a level says what has failed.
+/// Keeps a deleted project's name taken until its files are moved aside. A failure is reported as a
+/// warning without a level.
 fn set_aside(record: &mut RecordOf<Project>, view: &View<'_>) -> Plan {
     if record.status.level.is_some() {
         record.status = Standing::default();
     }
+
     let held = Plan { holds: true, ..Plan::default() };
     match SET_ASIDE.result(view, SET_ASIDE.work) {
         Some(Ok(())) => Plan::default(),
@@ -142,7 +148,8 @@ fn set_aside(record: &mut RecordOf<Project>, view: &View<'_>) -> Plan {
     }
 }
 
-/// A later project of the same name must inherit nothing. The shell looks for archived records.
+/// Checks that nothing refers to the project, so that a later one with the same name inherits
+/// nothing. Archived records are checked outside the decision core.
 fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
     if name == DEFAULT_PROJECT {
         return Err(Refusal::Conflict("the default project cannot be removed".into()));
@@ -153,6 +160,7 @@ fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
             user.id
         )));
     }
+
     let kinds = KINDS.iter().map(|kind| kind.name()).filter(|kind| !SHARED.contains(kind));
     let mut live = kinds.flat_map(|kind| records.live(kind, ""));
     match live.find(|(_, found)| Belongs::of(&found.json).is_some_and(|it| it.project() == name)) {
@@ -162,13 +170,13 @@ fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
 }
 
 impl Project {
-    /// Whether a project of this name was removed, and there is no new one.
+    /// Returns whether a project with this name was removed and not created again.
     pub fn is_removed(records: &Records, name: &str) -> bool {
         records.get_live(Self::NAME, name).is_none()
             && removed::read(records, Self::NAME, name).is_some()
     }
 
-    /// Why a project with this record cannot be removed.
+    /// Builds the error for removing a project that still has this record.
     pub fn not_empty(name: &str, kind: &str, id: &str) -> Refusal {
         Refusal::Conflict(format!(
             "project `{name}` is not empty, it has the {kind} `{id}`: delete what belongs to it first"
@@ -204,7 +212,8 @@ impl Kind for Project {
         if former.is_none() && view.records().count(Self::NAME) >= PROJECTS_MAX {
             return Err(invalid(format!("there are {PROJECTS_MAX} projects already")));
         }
-        spec.check(view.store).map_err(invalid)?;
+        spec.check(view.store).map_err(|error| invalid(error.to_string()))?;
+
         record.project = stored_project(&record.id);
         Ok(())
     }
@@ -219,6 +228,7 @@ impl Kind for Project {
         if record.desired == Desired::Deleted {
             return set_aside(record, view);
         }
+
         let budget = record.spec.budget;
         record.status = budget.standing(&record.id, view.spent.within(budget.period, view.now));
         Plan { wake: budget.amount.map(|_| view.now.plus(BUDGET_MS)), ..Plan::default() }

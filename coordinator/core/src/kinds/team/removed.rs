@@ -1,5 +1,5 @@
-//! What is remembered of removed projects and of the buckets that projects have given up, so that nothing passes to the next
-//! holder of the name. These records stay in Raft.
+//! Tombstones for removed projects and released buckets, so that the next holder of a name inherits
+//! nothing. These records stay in Raft.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,15 +8,15 @@ use crate::draft::Draft;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// Its ids are `KIND/NAME`.
+/// The record kind of tombstones. Their ids are `KIND/NAME`.
 const KIND: &str = "removed";
 
 /// The last removal of a name.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Removed {
-    /// When it was.
+    /// When the name was removed.
     pub(crate) ms: u64,
-    /// Records up to this version were written before it.
+    /// Records up to this version were written before the removal.
     #[serde(skip)]
     pub(crate) version: u64,
 }
@@ -25,13 +25,13 @@ fn key(kind: &str, name: &str) -> RecordKey {
     RecordKey::new(KIND, format!("{kind}/{name}"))
 }
 
-/// `None`: no record of this kind and name was removed.
+/// Returns the tombstone for this kind and name, if there is one.
 pub(crate) fn read(records: &Records, kind: &str, name: &str) -> Option<Removed> {
     let found = records.get_live(KIND, &key(kind, name).id)?;
     Some(Removed { version: found.version, ..serde_json::from_slice(&found.json).ok()? })
 }
 
-/// The removed names of a kind.
+/// Returns the removed names of a kind.
 pub(crate) fn names(records: &Records, kind: &str) -> Vec<String> {
     let prefix = key(kind, "").id;
     records.live(KIND, &prefix).map(|(key, _)| key.id[prefix.len()..].to_owned()).collect()

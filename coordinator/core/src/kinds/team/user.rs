@@ -13,31 +13,31 @@ use crate::records::Records;
 
 /// Longest title and subject.
 const TEXT_CHARS_MAX: usize = 1_000;
-/// Projects in which one user has a role.
+/// Maximum number of projects in which one user has a role.
 const ROLES_MAX: usize = 1_000;
 
-/// A person or a program. Its keys are its children.
+/// The record kind for users, who are people or programs. A user's keys are child records.
 #[derive(Debug)]
 pub struct User;
 
-/// What a user may do.
+/// A user's identity and permissions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UserSpec {
-    /// Whether it may do everything, in all projects.
+    /// Whether the user may do everything in all projects.
     pub is_administrator: bool,
-    /// By the names of the projects.
+    /// The user's role in each project, keyed by project name.
     pub roles: BTreeMap<String, Role>,
-    /// Who it is for OpenID Connect: the issuer, a space and the subject. No other user has the same.
+    /// The unique OpenID Connect identity: the issuer, a space and the subject.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// Its full name or its e-mail address.
+    /// The user's full name or e-mail address.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub title: String,
 }
 
 impl UserSpec {
-    /// Such as `member of vision, viewer of speech`.
+    /// Summarizes the roles, such as `member of vision, viewer of speech`.
     pub fn summary(&self) -> String {
         let roles = self.roles.iter().map(|(project, role)| format!("{role} of {project}"));
         let first = self.is_administrator.then(|| Role::Administrator.to_string());
@@ -48,7 +48,7 @@ impl UserSpec {
     }
 }
 
-/// Refuses to take the rights of the last administrator, while roles are on.
+/// Refuses to demote or delete the last administrator while roles are enabled.
 fn check_others_administer(records: &Records, name: &str) -> Result<(), Refusal> {
     let mut users = all::<User>(records);
     users.retain(|user| user.spec.is_administrator);
@@ -85,6 +85,7 @@ impl Kind for User {
                 "user `{name}` can have a title and a subject of {TEXT_CHARS_MAX} characters, and {ROLES_MAX} roles"
             )));
         }
+
         for (own, role) in &spec.roles {
             project::check_exists(records, own)?;
             if *role == Role::Administrator {
@@ -93,6 +94,7 @@ impl Kind for User {
                 )));
             }
         }
+
         let is_new = former.is_none_or(|former| former.spec.subject != spec.subject);
         if is_new
             && !spec.subject.is_empty()
@@ -101,6 +103,7 @@ impl Kind for User {
         {
             return Err(Refusal::Conflict(format!("user `{}` already has this subject", other.id)));
         }
+
         match former {
             Some(former) if former.spec.is_administrator && !spec.is_administrator => {
                 check_others_administer(records, name)

@@ -1,4 +1,5 @@
-//! Where webhooks may go while roles are strict. A name can lead anywhere, so the decision is about its addresses.
+//! The allowlist of webhook destinations in strict mode. A host name can resolve to anything, so
+//! the decision is based on its IP addresses.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -7,7 +8,7 @@ use crate::records::Records;
 use crate::text::quoted;
 
 const RULES_MAX: usize = 1_000;
-/// IPv4's networks that are not the internet's: RFC 6890, multicast, and the host of a machine at Azure.
+/// Non-public IPv4 networks: RFC 6890, multicast, and Azure's VM host address.
 const PRIVATE: [&str; 11] = [
     "168.63.129.16/32",
     "0.0.0.0/8",
@@ -21,13 +22,13 @@ const PRIVATE: [&str; 11] = [
     "198.18.0.0/15",
     "224.0.0.0/3",
 ];
-/// IPv6's networks that carry an address of IPv4: Teredo and 6to4.
+/// IPv6 networks that embed an IPv4 address: Teredo and 6to4.
 const TUNNELS: [&str; 2] = ["2001::/32", "2002::/16"];
 
 enum Hosts<'a> {
-    /// A name. It may begin with `*.`, or be `*`.
+    /// A host name, which may begin with `*.` or be just `*`.
     Name(&'a str),
-    /// The first address as one of IPv6, and the number of fixed bits.
+    /// A network address mapped to IPv6, and its prefix length.
     Network(Ipv6Addr, u32),
 }
 
@@ -50,6 +51,7 @@ impl<'a> Rule<'a> {
             Some((hosts, port)) => (hosts, Some(port.parse().ok()?)),
             None => (text, None),
         };
+
         let hosts = hosts.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(hosts);
         let (first, bits) = hosts.split_once('/').map_or((hosts, None), |(a, b)| (a, Some(b)));
         if let Ok(first) = first.parse::<IpAddr>() {
@@ -57,6 +59,7 @@ impl<'a> Rule<'a> {
             let bits = bits.map_or(Some(all), |it| it.parse().ok().filter(|it| *it <= all))?;
             return Some(Self { hosts: Hosts::Network(wide(first), 128 - all + bits), port });
         }
+
         let is_label = |label: &str| {
             !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
         };
@@ -79,21 +82,24 @@ impl<'a> Rule<'a> {
 }
 
 fn is_public(address: IpAddr) -> bool {
-    let is_in =
-        |all: &[&str]| all.iter().filter_map(|it| Rule::parse(it)).any(|it| it.has(address));
+    let is_in = |networks: &[&str]| {
+        let mut rules = networks.iter().filter_map(|cidr| Rule::parse(cidr));
+        rules.any(|rule| rule.has(address))
+    };
     match address.to_canonical() {
         IpAddr::V4(_) => !is_in(&PRIVATE),
         IpAddr::V6(_) => is_in(&["2000::/3"]) && !is_in(&TUNNELS),
     }
 }
 
-/// The rules. `None`: roles are not strict, so webhooks go anywhere.
+/// Returns the allowlist, or `None` if strict mode is off and webhooks may go anywhere.
 pub fn rules(records: &Records) -> Option<Vec<String>> {
-    let found = || read::<Places>(records, Places::ID).map(|found| found.spec.webhooks);
-    is_strict(records).then(|| found().unwrap_or_default())
+    let read_rules = || read::<Places>(records, Places::ID).map(|record| record.spec.webhooks);
+    is_strict(records).then(|| read_rules().unwrap_or_default())
 }
 
-/// Whether a webhook may go to this address of its host. A rule with a name only allows public addresses.
+/// Returns whether a webhook may go to this resolved address of `host`. A host name rule only
+/// allows public addresses.
 pub fn allows(rules: &[String], host: &str, address: IpAddr, port: u16) -> bool {
     (rules.iter().filter_map(|it| Rule::parse(it)))
         .filter(|rule| rule.port.is_none_or(|own| own == port))
@@ -113,6 +119,7 @@ pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
                 }
             }
     };
+
     match rules.iter().filter_map(|it| Rule::parse(it)).any(could_fit) {
         true => Ok(()),
         false => Err(format!(
@@ -122,13 +129,14 @@ pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
     }
 }
 
-/// The error is a message for the user.
+/// Validates an allowlist. The error is a message for the user.
 pub(super) fn check(rules: &[String]) -> Result<(), String> {
     if rules.len() > RULES_MAX {
         return Err(format!(
             "{RULES_MAX} places take webhooks already: name a domain or a network"
         ));
     }
+
     rules.iter().find(|rule| Rule::parse(rule).is_none()).map_or(Ok(()), |rule| {
         Err(format!(
             "cannot allow webhooks to {}: expected a host such as hooks.example.com, *.example.com or 10.1.0.0/16, \
@@ -167,6 +175,7 @@ mod tests {
             let found = allows(&[rule.into()], host, address.parse().expect("an address"), port);
             assert_eq!(found, expected, "{rule} {host} {address}");
         }
+
         for wrong in ["", "https://a.example", "a.example/path", "10.1", "10.0.0.0/33", "a*", "a:b"]
         {
             assert!(check(&[wrong.into()]).is_err(), "{wrong}");

@@ -1,4 +1,5 @@
-//! Events that wait for their trigger. They are records of their own, so that a change adds little to its transaction.
+//! Events queued for a trigger. Each is a separate record, so that queuing one adds little to the
+//! transaction that caused it.
 
 use api::ids::Name;
 use api::records::{Desired, Phase};
@@ -12,41 +13,44 @@ use crate::kinds::view::View;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// Most events that wait for one trigger.
+/// Maximum number of queued events per trigger.
 pub const WAITING_MAX: usize = 10_000;
-/// The facts that all events have.
+/// The fields that all events have.
 pub(super) const FACTS: [&str; 3] = ["event", "time", "trigger"];
 
-/// The kind. An event has the name of its trigger, and the id `TRIGGER.NUMBER`.
+/// The record kind for trigger events. An event has its trigger's name, and the id
+/// `TRIGGER.NUMBER`.
 #[derive(Debug)]
 pub struct Event;
 
-/// What has happened.
+/// The content of an event.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EventSpec {
-    /// No earlier event had it, and as a text it sorts after theirs.
+    /// A unique sequence number that sorts, as a string, after those of earlier events.
     pub number: String,
-    /// Such as `model.changed` or `objects.arrived`.
+    /// The event type, such as `model.changed` or `objects.arrived`.
     #[serde(rename = "type")]
     pub of: String,
-    /// To what: a record, or the first object.
+    /// The record or first object that the event is about.
     pub subject: String,
     /// The details.
     pub facts: Facts,
     /// The triggers that have led to it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chain: Vec<String>,
-    /// It only counts so many events for which there was no room. Its number is `lost`.
+    /// If set, this record only counts the events dropped from a full queue, and its `number` is
+    /// `lost`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<u64>,
 }
 
 impl Event {
-    /// The number of the record that counts lost events.
+    /// The `number` of the record that counts dropped events.
     pub(crate) const LOST: &str = "lost";
 
-    /// The number of an event in the next transaction. No earlier one had it, and as a text it sorts after them.
+    /// Returns the sequence number for the event at `index` in the next transaction. It is unique,
+    /// and sorts after all earlier ones.
     pub(crate) fn number(records: &Records, index: usize) -> String {
         format!("{:015}-{index:05}", records.applied() + 1)
     }
@@ -55,12 +59,12 @@ impl Event {
         RecordKey::new(Self::NAME, format!("{trigger}.{number}"))
     }
 
-    /// Those that wait for a trigger, the oldest first.
+    /// Returns the keys of a trigger's queued events, oldest first.
     pub(crate) fn waiting<'a>(records: &'a Records, trigger: &str) -> Vec<&'a RecordKey> {
         records.live(Self::NAME, &format!("{trigger}.0")).map(|(key, _)| key).collect::<Vec<_>>()
     }
 
-    /// All that a run or a webhook is told.
+    /// Returns all fields that are passed to a run or webhook.
     pub(super) fn facts(event: &RecordOf<Self>) -> Facts {
         let time = in_utc(event.created_ms).unwrap_or_default();
         let own = [event.id.clone(), time, event.name.to_string()];
@@ -99,6 +103,6 @@ impl Kind for Event {
     }
 }
 
-/// Its trigger keeps the attempts.
+/// An event's status is empty, because its trigger tracks the attempts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Empty {}

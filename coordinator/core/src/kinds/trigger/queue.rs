@@ -1,5 +1,5 @@
-//! Turns the events that wait into runs or deliveries, the oldest first. One that fails is tried again later, while those
-//! behind it go on.
+//! Turns a trigger's queued events into runs or webhook deliveries, oldest first. A failed event is
+//! retried later without blocking those behind it.
 
 use api::records::{Desired, Phase};
 use serde::{Deserialize, Serialize};
@@ -17,34 +17,36 @@ use crate::kinds::view::View;
 use crate::text::{clip, quoted};
 use crate::transaction::RecordKey;
 
-/// Makes one attempt to send an event.
+/// The task that makes one attempt to deliver an event.
 pub static DELIVER: TaskType<Delivery, ()> = TaskType::light("call a webhook");
-/// In it, a command finds the facts of its event as JSON.
+/// The environment variable that gives a command its event's fields as JSON.
 const EVENT_VARIABLE: &str = "CLUSTER_EVENT";
-/// Only so many of the oldest events are tried. It bounds the requests to a receiver that is down.
+/// How many of the oldest events are attempted. This bounds the requests to a receiver that is
+/// down.
 const TRIED_MAX: usize = 20;
-/// The pause after a failed attempt doubles from the first to the longest one.
-const PAUSES_MS: (u64, u64) = (1_000, 600_000);
-/// With these pauses, this takes about a day.
+/// The delay after a failed attempt starts at the minimum and doubles up to the maximum.
+const BACKOFF_MIN_MS: u64 = 1_000;
+const BACKOFF_MAX_MS: u64 = 600_000;
+/// With this backoff, using all attempts takes about a day.
 const ATTEMPTS_MAX: u32 = 150;
-/// Events that were given up, and are still shown.
+/// How many abandoned events the status keeps.
 const FAILURES_MAX: usize = 10;
 /// Bounds the loops that the leader cannot see, such as a run that writes the objects for which its trigger waits.
 const RUNS_PER_HOUR: u32 = 1_000;
 const HOUR_MS: u64 = 3_600_000;
 
-/// The input of [`DELIVER`].
+/// The input of [`DELIVER_TASK`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Delivery {
-    /// The address.
+    /// The webhook's URL.
     pub url: String,
     /// The encrypted key for the signature.
     pub secret: String,
-    /// The same for all attempts.
+    /// The message id, which is the same for all attempts.
     pub id: String,
-    /// JSON.
+    /// The JSON request body.
     pub body: String,
-    /// See [`webhooks::rules`].
+    /// The allowed destinations; see [`webhooks::allowlist`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<Vec<String>>,
 }
@@ -55,7 +57,7 @@ struct Queue<'a> {
     now: u64,
 }
 
-/// Deals with one event. Returns why runs are held back, if they are.
+/// Handles the next due event. Returns the reason if runs are being throttled.
 pub(super) fn advance(
     trigger: &mut RecordOf<Trigger>,
     view: &View<'_>,
@@ -69,6 +71,7 @@ pub(super) fn advance(
         let event = view.get::<RecordOf<Event>>(&key.kind, &key.id);
         event.filter(|event| event.desired == Desired::Running)
     };
+
     status.waiting = waiting.len();
     status.retries.retain(|id, _| tried.iter().any(|key| key.id == *id));
     let lost = Event::key(id, Event::LOST);
@@ -76,16 +79,19 @@ pub(super) fn advance(
         status.lost += counted.spec.lost.unwrap_or_default();
         plan.actions.push(Action::Delete(lost));
     }
+
     if spec.paused {
         return None;
     }
+
     let later = status.retries.values().map(|retry| retry.time_ms).filter(|time| *time > now);
     plan.wake = later.min().map(Millis);
     let retry = |key: &RecordKey| status.retries.get(&key.id);
     let task = |key: &RecordKey| {
         format!("deliver {} {revision} {}", key.id, retry(key).map_or(0, |it| it.attempts))
     };
-    // A delivery that has begun is not given up for an older event that is due again.
+
+    // A delivery in progress takes priority over an older event that is due again.
     let has_begun = |key: &&&RecordKey| {
         let task = task(key);
         view.result(&task).is_some() || view.running().any(|name| name == task)
@@ -93,6 +99,7 @@ pub(super) fn advance(
     let is_due = |key: &&&RecordKey| retry(key).is_none_or(|retry| retry.time_ms <= now);
     let key = *tried.iter().find(has_begun).or_else(|| tried.iter().find(is_due))?;
     let (event, name) = (read(key)?, task(key));
+
     let (facts, mut queue) = (Event::facts(&event), Queue { status, plan, now });
     match &spec.target {
         Target::Webhook { url, secret } => match DELIVER.result(view, &name) {
@@ -128,6 +135,7 @@ pub(super) fn advance(
             if left_out > 0 {
                 return None;
             }
+
             let hour = Some(queue.status.hour).filter(|(began, _)| now < began + HOUR_MS);
             let (began, started) = hour.unwrap_or((now, 0));
             if started >= RUNS_PER_HOUR {
@@ -137,11 +145,12 @@ pub(super) fn advance(
                     in_utc(began + HOUR_MS).unwrap_or_default()
                 ));
             }
+
             if !queue.status.runs.make_room(*overlap, queue.plan) {
                 return None;
             }
-            let variable = (EVENT_VARIABLE, json!(facts).to_string());
-            match (starter::run(run, pass, &facts, variable, view), &view.refusal) {
+            let event_json = json!(facts).to_string();
+            match (starter::run(run, pass, &facts, EVENT_VARIABLE, event_json, view), &view.refusal) {
                 (Err(why), _) => queue.fail(&event, &why, true),
                 (_, Some(why)) => queue.fail(&event, why, false),
                 (Ok(run), None) => {
@@ -153,6 +162,7 @@ pub(super) fn advance(
                         (CHAIN_TAG, &chain),
                     ];
                     let tags = tags.map(|(name, text)| (name.to_owned(), text.clone()));
+
                     queue.plan.actions.push(run.tagged(tags.into()).into());
                     queue.status.runs.started += 1;
                     queue.status.hour = (began, started + 1);
@@ -171,16 +181,19 @@ impl Queue<'_> {
         self.status.waiting -= 1;
     }
 
-    /// `is_final`: another attempt would fail, too.
+    /// Schedules a retry of a failed event, or abandons it. `is_final` means that another attempt
+    /// would fail too.
     fn fail(&mut self, event: &RecordOf<Event>, why: &str, is_final: bool) {
         let attempts = self.status.retries.get(&event.id).map_or(0, |it| it.attempts) + 1;
         let (subject, time_ms) = (event.spec.subject.clone(), self.now);
         let mut failure = Failure { event: subject, attempts, reason: clip(why), time_ms };
+
         if !is_final && attempts < ATTEMPTS_MAX {
-            failure.time_ms += (PAUSES_MS.0 << (attempts - 1).min(20)).min(PAUSES_MS.1);
+            failure.time_ms += (BACKOFF_MIN_MS << (attempts - 1).min(20)).min(BACKOFF_MAX_MS);
             self.status.retries.insert(event.id.clone(), failure);
             return;
         }
+
         self.remove(&RecordKey::new(Event::NAME, &event.id));
         let reason = format!("the event of {} was given up: {why}", quoted(&failure.event));
         self.status.runs.refuse(&reason, self.now);

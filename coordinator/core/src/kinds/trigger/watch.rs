@@ -1,4 +1,4 @@
-//! Which changes of records are events.
+//! Decides which record changes become trigger events.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +15,28 @@ use crate::kinds::starter::Facts;
 use crate::text::{clip, quoted};
 use crate::transaction::RecordKey;
 
-/// Fields that say which record it is, rather than what has happened to it.
+/// Fields that identify a record, rather than describe what happened to it.
 const LASTING: [&str; 9] =
     ["kind", "id", "name", "user", "parent", "created", "experiment", "pipeline", "tags."];
 /// Fields that only serve the index.
 const HIDDEN: [&str; 3] = ["text", "inputs", "outputs"];
-/// What a fact begins with that has the value of a field before the change.
+/// The prefix of event fields that hold a value from before the change.
 const PREVIOUS: &str = "previous.";
 const CHANGES_MAX: usize = 32;
-/// Beyond so many bytes, an event has only the facts that its trigger names, and those without a dot.
+/// Beyond this size, an event gets only the fields that its trigger names and those without a dot.
 const FACTS_BYTES_MAX: usize = 16 << 10;
 
-/// The changes of records that a trigger waits for.
+/// The record changes that a trigger waits for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Watch {
     /// The kinds of the records.
     pub kinds: Vec<String>,
-    /// What a record must be like after the change, in the language of lists.
+    /// A filter that the record must match after the change, in list filter syntax.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
-    /// One of these fields must have changed. If there is none, the leader takes those of the filter, or `state`.
+    /// At least one of these fields must have changed. If empty, the leader uses the filter's
+    /// fields, or else `state`.
     #[serde(default)]
     pub changes: Vec<String>,
 }
@@ -50,20 +51,22 @@ impl Watch {
         Ok(filter::fields_of(&filter::kinds_named(&self.kinds)?))
     }
 
-    /// Fills in the defaults. The error is a message for the user.
+    /// Validates the watch and fills in defaults. The error is a message for the user.
     pub(super) fn check(&mut self) -> Result<(), String> {
         if let Some(kind) =
-            self.kinds.iter().find(|it| [Trigger::NAME, Event::NAME].contains(&&***it))
+            self.kinds.iter().find(|kind| [Trigger::NAME, Event::NAME].contains(&kind.as_str()))
         {
             return Err(format!(
                 "a trigger cannot wait for the kind `{kind}`: it would fire itself"
             ));
         }
+
         let (known, conditions) = (self.fields()?, self.conditions()?);
         filter::check_size(&conditions)?;
         for condition in &conditions {
             filter::check_field(&condition.field, &known)?;
             Test::new(condition)?;
+
             let values = condition.value.as_array().map(Vec::as_slice);
             let mut texts = values.unwrap_or(std::slice::from_ref(&condition.value)).iter();
             let title = texts.find_map(|it| it.as_str().filter(|it| it.parse::<u64>().is_err()));
@@ -74,12 +77,14 @@ impl Watch {
                 ));
             }
         }
+
         if self.changes.is_empty() {
             let fields = conditions.into_iter().map(|condition| condition.field);
             self.changes = fields.collect();
             self.changes.retain(|field| !has_field(&LASTING, field));
             self.changes.extend(self.changes.is_empty().then(|| "state".to_owned()));
         }
+
         self.changes.sort();
         self.changes.dedup();
         if self.changes.len() > CHANGES_MAX {
@@ -88,34 +93,39 @@ impl Watch {
                 "it waits for changes of {found} fields, expected at most {CHANGES_MAX}"
             ));
         }
-        self.changes.iter().try_for_each(|field| filter::check_field(field, &known))
+        self.changes
+            .iter()
+            .try_for_each(|field| filter::check_field(field, &known))
+            .map_err(String::from)
     }
 
     pub(super) fn has_fact(&self, fact: &str) -> Result<(), String> {
         match fact.strip_prefix(PREVIOUS) {
             Some(field) if self.changes.iter().any(|it| it == field) => Ok(()),
             Some(_) => Err(format!("only {} has a previous value", self.changes.join(" or "))),
-            None => filter::check_field(fact, &self.fields()?),
+            None => Ok(filter::check_field(fact, &self.fields()?)?),
         }
     }
 }
 
-/// A trigger that waits for changes, ready to be tried on them.
+/// A [`RecordWatch`] with its filter compiled, ready to be matched against changes.
 #[derive(Debug)]
 pub(crate) struct Watching {
     watch: Watch,
     tests: Vec<Test>,
-    /// The facts that its runs get. `None`: it starts no runs, so it cannot be in a loop.
+    /// The event fields passed to runs. `None` if the trigger starts no runs, and so cannot be part
+    /// of a loop.
     passed: Option<Vec<String>>,
 }
 
 impl Watching {
-    /// `None`: it waits for something else.
+    /// Compiles a trigger's watch. Returns `None` if the trigger has another source.
     pub(crate) fn of(trigger: &RecordOf<Trigger>) -> Option<Self> {
         let Source::Records(watch) = &trigger.spec.source else { return None };
         let mut conditions = watch.conditions().ok()?;
         conditions.iter_mut().for_each(|it| crate::full_name::widen(it, trigger.project()));
         let tests = conditions.iter().map(Test::new).collect::<Result<_, _>>().ok()?;
+
         let passed = match &trigger.spec.target {
             Target::Start { pass, .. } => Some(pass.values().cloned().collect()),
             Target::Webhook { .. } => None,
@@ -127,8 +137,8 @@ impl Watching {
         self.watch.kinds.iter().any(|own| own == kind)
     }
 
-    /// The event that a change is for the trigger with this id, without its number. `is_request`: a user has asked for the
-    /// change, so it does not count as caused by the triggers that have led to the record.
+    /// Returns the event, still without a number, that a change causes for this trigger. A change
+    /// that a user requested does not count as caused by the triggers that led to the record.
     pub(crate) fn event(
         &self,
         trigger: &str,
@@ -143,6 +153,7 @@ impl Watching {
         {
             return None;
         }
+
         let chain = new(&format!("tags.{CHAIN_TAG}")).filter(|_| !is_request).unwrap_or_default();
         let chain = chain.as_str().into_iter().flat_map(|names| names.split(','));
         let chain: Vec<String> = chain.map(str::to_owned).collect();
@@ -150,6 +161,7 @@ impl Watching {
         if self.passed.is_some() && (is_own || chain.iter().any(|name| name == trigger)) {
             return None;
         }
+
         let (mut facts, mut bytes) = (Facts::new(), 0);
         for (field, cell) in after {
             let is_passed = self.passed.iter().flatten().any(|fact| fact == field);
@@ -167,6 +179,7 @@ impl Watching {
         for field in &self.watch.changes {
             facts.extend(old(field).map(|value| (format!("{PREVIOUS}{field}"), value)));
         }
+
         let of = format!("{}.changed", key.kind.replace('-', "_"));
         Some(EventSpec { of, subject: key.to_string(), facts, chain, ..EventSpec::default() })
     }

@@ -1,9 +1,12 @@
-//! Checks a search before anything runs.
+//! Validates a hyperparameter search before anything runs.
+
+mod error;
 
 use std::collections::BTreeSet;
 
 use api::records::Phase;
 
+pub use self::error::TuningSpecError;
 use super::spec::{DEFINITIONS_MAX, PARALLEL_MAX, PARENTS_MAX, TRIALS_MAX};
 use super::{Definition, Resource, Strategy, Tuning, TuningSpec, template};
 use crate::decision::Refusal;
@@ -11,7 +14,7 @@ use crate::kinds::{Kind, RecordOf, View};
 use crate::names;
 use crate::text::quoted;
 
-/// Largest size of the names and values of one trial's parameters. A record holds up to 270 trials.
+/// Maximum size of one trial's parameter names and values. A record holds up to 270 trials.
 const POINT_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn admit(
@@ -25,24 +28,27 @@ pub(super) fn admit(
             record.id
         )));
     }
-    check(&record.spec).map_err(Refusal::Invalid)?;
+
+    check(&record.spec).map_err(|error| Refusal::Invalid(error.to_string()))?;
     learn_from_parents(record, view)?;
-    // Short, so that a user can type it to repeat the search.
+
+    // The default seed is short, so that a user can type it to repeat the search.
     let any = || template::hash(&record.id, record.created_ms, 0).into();
     record.status.seed = record.spec.seed.unwrap_or_else(any);
     record.status.phase = Phase::Running;
     Ok(())
 }
 
-/// Checks all that does not depend on other records or on an algorithm's schema.
+/// Validates everything that does not depend on other records or on an algorithm's schema.
 ///
 /// # Errors
 /// A message that names the key.
-pub fn check(spec: &TuningSpec) -> Result<(), String> {
-    let within = |key: &str, found: usize, most: usize| match (1..=most).contains(&found) {
+pub fn check(spec: &TuningSpec) -> Result<(), TuningSpecError> {
+    let within = |key: &'static str, found: usize, most: usize| match (1..=most).contains(&found) {
         true => Ok(()),
-        false => Err(format!("{key}: found {found}, expected 1 to {most}")),
+        false => Err(TuningSpecError::CountOutOfRange { key, count: found, max: most }),
     };
+
     within("trials", spec.trials as usize, TRIALS_MAX as usize)?;
     within("parallel", spec.parallel as usize, PARALLEL_MAX as usize)?;
     within("job definitions", spec.definitions.len(), DEFINITIONS_MAX)?;
@@ -53,36 +59,35 @@ pub fn check(spec: &TuningSpec) -> Result<(), String> {
         within("searches of a warm start", warm_start.parents.len(), PARENTS_MAX)?;
     }
     if spec.completion.target.is_some_and(|target| !target.is_finite()) {
-        return Err("target: expected a finite number".into());
+        return Err(TuningSpecError::NonFiniteTarget);
     }
     check_resource(spec)?;
+
     let mut names = BTreeSet::new();
     for definition in &spec.definitions {
         if !names.insert(&definition.name) {
-            return Err(format!("two job definitions are named {}", quoted(&definition.name)));
+            return Err(TuningSpecError::DuplicateDefinition { name: quoted(&definition.name) });
         }
         check_definition(spec, definition).map_err(|problem| match spec.definitions.len() {
-            1 => problem,
-            _ => format!("job definition {}: {problem}", quoted(&definition.name)),
+            1 => TuningSpecError::InvalidSoleDefinition { problem },
+            _ => TuningSpecError::InvalidDefinition { name: quoted(&definition.name), problem },
         })?;
     }
     Ok(())
 }
 
-fn check_resource(spec: &TuningSpec) -> Result<(), String> {
+fn check_resource(spec: &TuningSpec) -> Result<(), TuningSpecError> {
     let Resource { min, max } = spec.resource;
     let is_hyperband = spec.strategy == Strategy::Hyperband;
     match (min.unwrap_or(1), max.unwrap_or(u64::MAX)) {
         _ if is_hyperband && spec.early_stopping => {
-            Err("early stopping by the median rule cannot be combined with Hyperband, which has its own".into())
+            Err(TuningSpecError::EarlyStoppingWithHyperband)
         }
         _ if !is_hyperband && min.or(max).is_some() => {
-            Err("min-resource and max-resource need the strategy hyperband".into())
+            Err(TuningSpecError::ResourceWithoutHyperband)
         }
-        (0, _) => Err("min-resource: found 0, expected at least 1".into()),
-        (min, max) if min >= max => {
-            Err(format!("max-resource: found {max}, expected more than min-resource = {min}"))
-        }
+        (0, _) => Err(TuningSpecError::ZeroMinResource),
+        (min, max) if min >= max => Err(TuningSpecError::EmptyResourceRange { min, max }),
         _ => Ok(()),
     }
 }
@@ -104,6 +109,7 @@ fn check_definition(spec: &TuningSpec, definition: &Definition) -> Result<(), St
             quoted(name)
         ));
     }
+
     let longest = |range| template::examples(range).iter().map(|it| json_len(it)).max();
     let size = |(name, range): (&String, _)| json_len(name) + longest(range).unwrap_or(0);
     let bytes: usize = ranges.iter().map(size).sum();
@@ -112,6 +118,7 @@ fn check_definition(spec: &TuningSpec, definition: &Definition) -> Result<(), St
             "the names and values of a trial's parameters can have {bytes} bytes, expected at most {POINT_BYTES_MAX}"
         ));
     }
+
     template::check(definition)
 }
 
@@ -119,7 +126,7 @@ fn json_len(text: &str) -> usize {
     serde_json::Value::from(text).to_string().len()
 }
 
-/// Checks the parents of a warm start, and notes their best trial.
+/// Validates the parents of a warm start, and records their best trial.
 fn learn_from_parents(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Result<(), Refusal> {
     let (spec, mut seen) = (&record.spec, BTreeSet::new());
     let Some(warm_start) = &spec.warm_start else { return Ok(()) };
@@ -132,6 +139,7 @@ fn learn_from_parents(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Result<
             let verb = if of.loss(1.0) > 0.0 { "minimizes" } else { "maximizes" };
             format!("{verb} {}", quoted(&of.objective()))
         };
+
         if !seen.insert(id) {
             return Err(refuse("it is named twice".into()));
         }
@@ -146,10 +154,12 @@ fn learn_from_parents(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Result<
         if matches.iter().all(Option::is_none) {
             return Err(refuse("it has no job definition with the name of one of this search, and a parameter in common".into()));
         }
+
         let best = parent.status.best.filter(|_| !warm_start.is_transfer);
-        let known = record.status.best_of_parents.take();
-        let both = known.into_iter().chain(best.map(|best| (id.clone(), best)));
-        record.status.best_of_parents = both.min_by(|a, b| spec.order(&a.1, &b.1));
+        let best_so_far = record.status.best_of_parents.take();
+        let candidates = best_so_far.into_iter().chain(best.map(|best| (id.clone(), best)));
+        record.status.best_of_parents =
+            candidates.min_by(|(_, left), (_, right)| spec.order(left, right));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Follows the runs of trials, and records their results.
+//! Tracks each trial's run, and records its result.
 
 use api::ids::ModelId;
 use api::records::{Phase, Reference, Workload};
@@ -14,17 +14,17 @@ use crate::kinds::{Action, Plan, RecordOf, View, publish, workload};
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// Reads the last point of a metric from the curves of a run.
+/// The task that reads the last point of a metric from a run's curves.
 pub static READ_OBJECTIVE: TaskType<Reading, FinalValue> =
     TaskType::light("read the objective of a trial");
-/// Longest reason of a trial. Its run has all of it.
+/// Maximum length of a trial's reason. Its run keeps the full text.
 const REASON_CHARS_MAX: usize = 300;
-/// New best values that are remembered.
+/// How many improvements of the best value are kept.
 const IMPROVEMENTS_MAX: usize = 100;
-/// Names of metrics that are remembered for a message.
+/// How many metric names are kept for the message about a missing objective.
 const OTHER_METRICS_MAX: usize = 11;
 
-/// Asks for the last point of a metric. The record of a run may lack what was logged in its last seconds.
+/// A request for a metric's last point. A run's record may lack values logged in its last seconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Reading {
     /// A run that has ended.
@@ -33,13 +33,13 @@ pub struct Reading {
     pub metric: String,
 }
 
-/// What a run has reported.
+/// The objective as a run reported it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FinalValue {
-    /// The last value of the metric, if it has one.
+    /// The metric's last value, if the run reported one.
     pub value: Option<Number>,
-    /// Otherwise, the names of its metrics.
+    /// The names of the run's metrics, for when the objective is missing.
     pub names: Vec<String>,
 }
 
@@ -52,6 +52,7 @@ pub(super) fn follow(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
         if trial.ended_ms.is_some() || trial.submitted_ms.is_none() {
             continue;
         }
+
         let (task, key) =
             (format!("read {}", trial.number), trial.run.as_ref().map(RecordKey::from));
         let is_due = |key| view.changed().any(|it| it == key) || is_started(view, &task);
@@ -60,15 +61,18 @@ pub(super) fn follow(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
         if key.as_ref().is_some_and(|key| !is_due(key) && exists(key)) {
             continue;
         }
+
         let Some(run) = key.and_then(|key| view.get::<Workload<Spec>>(&key.kind, &key.id)) else {
             fail(spec, status, at, "its run was deleted", view.now.0);
             continue;
         };
+
         let phase = publish::phase(run.spec.outputs(), &run.status);
         let verdict = stopping::judge(spec, status, at, &run.status);
         let trial = &mut status.trials[at];
         trial.started_ms = run.status.started_ms;
         trial.phase = if trial.started_ms.is_some() { Phase::Running } else { Phase::Queued };
+
         if phase.is_terminal() {
             finish(spec, status, at, &run, task, view, plan);
         } else if let Some(verdict) = verdict.filter(|_| !run.status.phase.is_terminal()) {
@@ -86,6 +90,7 @@ fn identify(status: &mut TuningStatus, view: &View<'_>) {
     if !status.trials.iter().any(|it| it.run.is_none() && it.ended_ms.is_none()) {
         return;
     }
+
     let new = view.changed().filter(|key| Spec::KINDS.contains(&key.kind.as_str()));
     for RecordKey { kind, id } in Vec::from_iter(new.filter(|key| !is_known(key)).cloned()) {
         let Some(run) = view.get::<Workload<IgnoredAny>>(&kind, &id) else { continue };
@@ -96,9 +101,10 @@ fn identify(status: &mut TuningStatus, view: &View<'_>) {
     }
 }
 
-/// The last value that the worker has seen. It reports that before the end of a process.
+/// Returns the last value that the worker saw. The worker reports it before the process's exit.
 fn reported(Workload { spec, status: run, .. }: &Workload<Spec>, metric: &str) -> Option<f64> {
-    // Only those of its model are sure to be a job's last metrics: a leader that fails loses the latest others.
+    // Only the metrics saved with a job's model are certain to be final: a failing leader loses the
+    // most recent others.
     if matches!(spec, Spec::Job(_)) && run.exceeded.is_some() && run.model.is_none() {
         return None;
     }
@@ -120,6 +126,7 @@ fn finish(
     let Some(metric) = spec.definitions.get(trial.definition).map(|it| &it.objective) else {
         return;
     };
+
     let seen = reported(run, metric).map(Number);
     let has_not_run = phase == Phase::Stopped && ran.started_ms.is_none();
     let found = match READ_OBJECTIVE.result(view, &task) {
@@ -134,6 +141,7 @@ fn finish(
             return plan.tasks.extend(reading.map(|it| READ_OBJECTIVE.task(task, &it)));
         }
     };
+
     let FinalValue { value, names } = found.clone().unwrap_or_default();
     trial.objective = value;
     trial.model = ran.model_version.map(|it| ModelId { name: run.name.clone(), version: Some(it) });
@@ -149,6 +157,7 @@ fn finish(
         };
         trial.reason = clip(&reason, REASON_CHARS_MAX);
     }
+
     let is_silent = phase == Phase::Succeeded && value.is_none();
     if status.counts.reported == 0 {
         let others = &mut status.other_metrics;
@@ -168,17 +177,18 @@ fn finish(
     if value.is_some() {
         status.other_metrics.clear();
     }
+
     stopping::learn(spec, status, at, ran);
     conclude(spec, status, at, phase, ran.ended_ms.unwrap_or(view.now.0));
 }
 
-/// Ends a trial that has no run.
+/// Fails a trial that has no run.
 pub(super) fn fail(spec: &TuningSpec, status: &mut TuningStatus, at: usize, why: &str, now: u64) {
     status.trials[at].reason = clip(why, REASON_CHARS_MAX);
     conclude(spec, status, at, Phase::Failed, now);
 }
 
-/// Ends a trial, and counts it.
+/// Ends a trial, and updates the counts and the best trial.
 pub(super) fn conclude(
     spec: &TuningSpec,
     status: &mut TuningStatus,
@@ -188,12 +198,13 @@ pub(super) fn conclude(
 ) {
     let (trial, counts) = (&mut status.trials[at], &mut status.counts);
     (trial.phase, trial.ended_ms) = (phase, Some(ended_ms));
-    *match phase {
-        Phase::Succeeded => &mut counts.succeeded,
-        Phase::Stopped => &mut counts.stopped,
-        _ => &mut counts.failed,
-    } += 1;
+    match phase {
+        Phase::Succeeded => counts.succeeded += 1,
+        Phase::Stopped => counts.stopped += 1,
+        _ => counts.failed += 1,
+    }
     counts.reported += u32::from(trial.objective.is_some());
+
     let Some(value) = trial.value() else { return };
     counts.measured += 1;
     if status.best.as_ref().is_none_or(|best| spec.order(trial, best).is_lt()) {

@@ -1,4 +1,5 @@
-//! Trials that have ended move to records of their own, because the record of a search is written whole at each change.
+//! Moves a search's finished trials into separate page records, because the search record is
+//! rewritten in full on every change.
 
 use api::ids::Name;
 use api::protocol::command::Apply;
@@ -9,22 +10,21 @@ use super::{Trial, Tuning, TuningSpec};
 use crate::decision::Refusal;
 use crate::kinds::{Action, Kind, Plan, RecordOf, View};
 
-/// Trials in a page.
 const PAGE_TRIALS: usize = 50;
-/// Trials that have ended and stay in the record of the search.
+/// How many finished trials stay in the search record.
 const KEPT_TRIALS: usize = 10;
 
-/// The kind of these records.
+/// The record kind for pages of finished trials.
 #[derive(Debug)]
 pub struct Page;
 
-/// Some trials of a search.
+/// One page of a search's finished trials.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PageSpec {
-    /// From 1.
+    /// The page number, starting at 1.
     pub number: u32,
-    /// They have ended.
+    /// The finished trials.
     pub trials: Vec<Trial>,
 }
 
@@ -56,19 +56,20 @@ pub(super) fn fill(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Pl
     if ended < PAGE_TRIALS + KEPT_TRIALS || view.refusal.is_some() {
         return;
     }
+
     let trials = status.trials.extract_if(.., |trial| has_ended(trial)).take(PAGE_TRIALS).collect();
     status.pages += 1;
     let spec = json!(PageSpec { number: status.pages, trials });
     plan.actions.push(Action::Apply(Apply::new(Page::NAME, record.name.clone(), spec)));
 }
 
-/// The ids of the pages of a search.
+/// Returns the ids of a search's pages.
 pub fn page_ids(search: &RecordOf<Tuning>) -> impl Iterator<Item = String> + use<> {
     let name = search.name.clone();
     (1..=search.status.pages).map(move |number| format!("{name}.{number}"))
 }
 
-/// All trials of a search by their numbers, given its pages.
+/// Combines the trials in `pages` with those in the search record, sorted by number.
 pub fn assemble(
     search: &RecordOf<Tuning>,
     pages: impl IntoIterator<Item = RecordOf<Page>>,
@@ -79,12 +80,12 @@ pub fn assemble(
     all
 }
 
-/// All trials of a search by their numbers.
+/// Reads all trials of a search, sorted by number.
 pub fn trials(search: &RecordOf<Tuning>, view: &View<'_>) -> Vec<Trial> {
     assemble(search, page_ids(search).filter_map(|id| view.get(Page::NAME, &id)))
 }
 
-/// Sorts trials, the best first.
+/// Sorts trials from best to worst.
 pub fn rank(spec: &TuningSpec, trials: &mut [Trial]) {
     trials.sort_by(|a, b| spec.order(a, b));
 }

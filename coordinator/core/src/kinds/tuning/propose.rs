@@ -1,4 +1,4 @@
-//! Asks the sampler for the next trial.
+//! Requests the next trial's hyperparameters from the sampler.
 
 use api::records::Phase;
 use api::space::{self, Method, Outcome, Proposal, Search};
@@ -8,25 +8,26 @@ use super::{End, Trial, Tuning, TuningSpec, completion, is_started, page, templa
 use crate::kinds::task::TaskType;
 use crate::kinds::{Kind, Plan, RecordOf, View};
 
-/// Asks the sampler.
+/// The task that runs the sampler.
 pub static PROPOSE: TaskType<Question, Vec<Proposal>> = TaskType::light("propose trials");
-/// Proposals that do not depend on results are made so many at a time.
+/// How many proposals are requested at once when they do not depend on results.
 const BATCH: u32 = 64;
 
-/// What the sampler is asked.
+/// The sampler's input.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Question {
-    /// What is known.
+    /// The search spaces and the trials so far.
     pub search: Search,
-    /// The number of proposals. Fewer mean that no point is left.
+    /// The number of proposals. Getting fewer means that the space is exhausted.
     pub count: u32,
 }
 
-/// Adds a trial if there is room for one and the sampler has answered.
+/// Adds a trial if another may run and the sampler has responded.
 pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Plan) {
     let (spec, counts) = (&record.spec, record.status.counts);
     let is_adaptive = spec.strategy.method() == Method::Bayesian;
-    // Which trials have ended depends on the timing. So with a seed, a proposal uses exactly the trials up to this number.
+    // Which trials have ended depends on timing. For reproducibility, a seeded proposal uses
+    // exactly the trials up to this number.
     let horizon = (is_adaptive && spec.seed.is_some())
         .then(|| (counts.created + 1).saturating_sub(spec.parallel));
     let is_awaited = |trial: &Trial| trial.ended_ms.is_none() && Some(trial.number) <= horizon;
@@ -34,6 +35,7 @@ pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Pl
     if is_adaptive && !has_room {
         return;
     }
+
     let count = if is_adaptive { 1 } else { BATCH };
     let known = counts.created - counts.created % count;
     let name = format!("propose {}", known + 1);
@@ -44,6 +46,7 @@ pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Pl
             PROPOSE.task(&name, &Question { search: search(record, view, known, horizon), count })
         }
     });
+
     let Some(answer) = has_room.then(|| PROPOSE.result(view, &name)).flatten() else { return };
     match answer.map(|all| all.into_iter().nth((counts.created - known) as usize)) {
         Ok(Some(Proposal { space, values })) => {
@@ -65,7 +68,8 @@ pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Pl
     }
 }
 
-/// The trials of the warm start and the first `known` own ones. Those after the `horizon` count as running.
+/// Builds the sampler's history from the warm start and this search's first `trial_count` trials.
+/// Trials after `horizon` count as running.
 fn search(
     record: &mut RecordOf<Tuning>,
     view: &View<'_>,
@@ -80,11 +84,13 @@ fn search(
         let outcome = if is_hidden { Outcome::Pending } else { sampled.outcome };
         trials.push(space::Trial { outcome, ..sampled });
     }
+
     let spaces = spec.definitions.iter().map(|definition| definition.space.clone()).collect();
     Search { method: spec.strategy.method(), seed: record.status.seed, spaces, trials }
 }
 
-/// For each definition of a parent, the one of the new search that learns from it.
+/// Returns, for each parent definition, the index of the new search's definition that learns from
+/// it.
 pub(super) fn matching(parent: &TuningSpec, new: &TuningSpec) -> Vec<Option<usize>> {
     let is_single = parent.definitions.len() == 1 && new.definitions.len() == 1;
     let heir = |old: &super::Definition| {
@@ -101,11 +107,12 @@ fn inherited(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Vec<space::Trial
     let Some(warm_start) = &spec.warm_start else { return all };
     for id in &warm_start.parents {
         let parent = view.get::<RecordOf<Tuning>>(Tuning::NAME, id);
-        // A newer search may have got its name.
+        // A newer search may have reused the name.
         let Some(parent) = parent.filter(|parent| parent.created_ms <= record.created_ms) else {
             record.status.warning = Some(format!("`{id}` of its warm start was deleted"));
             continue;
         };
+
         let heirs = matching(&parent.spec, spec);
         let fixed = Vec::from_iter(parent.spec.definitions.iter().map(template::fixed));
         // A trial that was stopped before it had a value, or only because its search ended, says nothing about its point.
@@ -113,6 +120,7 @@ fn inherited(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Vec<space::Trial
         let says = |trial: &Trial| {
             !trial.is_cut_short || trial.objective.is_some() && Some(trial.reason.as_str()) != ended
         };
+
         for trial in page::trials(&parent, view).into_iter().filter(says) {
             let Some(Some(heir)) = heirs.get(trial.definition).copied() else { continue };
             let value = |name: &String| {

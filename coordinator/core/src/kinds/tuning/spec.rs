@@ -1,4 +1,4 @@
-//! What a tuning job is asked to search.
+//! The specification of a hyperparameter search (a tuning job).
 
 use std::cmp::Ordering;
 
@@ -12,52 +12,52 @@ use serde_json::Value;
 use super::Trial;
 use crate::kinds::child::Request;
 
-/// Most trials of one search.
+/// Maximum number of trials in one search.
 pub const TRIALS_MAX: u32 = 10_000;
-/// Most of them at the same time.
+/// Maximum number of trials that run at the same time.
 pub const PARALLEL_MAX: u32 = 200;
-/// Most job definitions.
+/// Maximum number of job definitions.
 pub const DEFINITIONS_MAX: usize = 10;
-/// Most searches that a warm start learns from.
+/// Maximum number of searches that a warm start learns from.
 pub const PARENTS_MAX: usize = 5;
 
-/// A search. It cannot be changed.
+/// The specification of a search, which cannot change after creation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TuningSpec {
-    /// What its trials run.
+    /// The jobs or commands that the trials run.
     pub definitions: Vec<Definition>,
     /// Whether small or large values of the objective are better.
     pub direction: Direction,
     /// How trials are chosen.
     #[serde(default)]
     pub strategy: Strategy,
-    /// Most trials. A finite space can end the search earlier.
+    /// Maximum number of trials. A finite space can end the search earlier.
     pub trials: u32,
-    /// Most trials at the same time.
+    /// Maximum number of trials that run at the same time.
     pub parallel: u32,
-    /// The same seed gives the same trials; absent: any seed.
+    /// A seed that makes the trials reproducible. `None` picks one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<u64>,
     /// Stops trials by the median rule. Hyperband has a rule of its own.
     #[serde(default)]
     pub early_stopping: bool,
-    /// For Hyperband.
+    /// Hyperband's resource range.
     #[serde(default)]
     pub resource: Resource,
-    /// What ends the search before its last trial.
+    /// The criteria for ending the search early.
     #[serde(default)]
     pub completion: Completion,
-    /// The searches that it learns from.
+    /// Earlier searches to learn from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_start: Option<WarmStart>,
-    /// The request of SageMaker's API that created it.
+    /// The SageMaker request that created the search.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
 impl TuningSpec {
-    /// A Bayesian search, one trial at a time.
+    /// Creates a Bayesian search that runs one trial at a time.
     pub fn new(definitions: Vec<Definition>, direction: Direction, trials: u32) -> Self {
         Self {
             definitions,
@@ -74,12 +74,13 @@ impl TuningSpec {
         }
     }
 
-    /// The objective as a number for which smaller is better.
+    /// Converts an objective value to a loss, for which smaller is better.
     pub fn loss(&self, objective: f64) -> f64 {
         if self.direction == Direction::Maximize { -objective } else { objective }
     }
 
-    /// The better trial is less. Those that were cut short come after the others, and those without a value last.
+    /// Orders trials best first. Trials that were cut short come after the others, and those
+    /// without a value come last.
     pub fn order(&self, one: &Trial, other: &Trial) -> Ordering {
         let class = |it: &Trial| (it.value().is_none(), it.value().is_some() && it.is_cut_short);
         let loss = |it: &Trial| it.value().map_or(0.0, |value| self.loss(value) + 0.0);
@@ -87,13 +88,13 @@ impl TuningSpec {
         by_class.then(loss(one).total_cmp(&loss(other))).then(one.number.cmp(&other.number))
     }
 
-    /// The number of its trials, unless it ends early.
+    /// Returns the number of trials that the search runs unless it ends early.
     pub fn total(&self) -> u32 {
         let points = self.definitions.iter().map(|it| it.space.count().unwrap_or(u64::MAX));
         points.fold(0, u64::saturating_add).min(self.trials.into()) as u32
     }
 
-    /// The name of the objective, or the names if its definitions differ in it.
+    /// Returns the objective's name, or all names if the definitions differ.
     pub fn objective(&self) -> String {
         let mut names: Vec<_> = self.definitions.iter().map(|it| it.objective.as_str()).collect();
         names.sort_unstable();
@@ -102,18 +103,18 @@ impl TuningSpec {
     }
 }
 
-/// A program or algorithm, and the hyperparameters of it that are searched.
+/// A program or algorithm, and the hyperparameters to search for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Definition {
-    /// Tells it from the other definitions. It may be empty if there are none.
+    /// A name that distinguishes this definition. May be empty if it is the only one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The metric whose last value is the result of a trial.
     pub objective: String,
-    /// The ranges.
+    /// The hyperparameter ranges.
     pub space: Space,
-    /// What a trial runs.
+    /// The job, command or request that each trial runs.
     pub template: Template,
 }
 
@@ -133,21 +134,21 @@ pub enum Template {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {
-    /// By a model of the results so far.
+    /// Chooses points with a model of the results so far.
     #[default]
     Bayesian,
-    /// At random.
+    /// Chooses points at random.
     Random,
-    /// Every combination once.
+    /// Tries every combination once.
     Grid,
-    /// At random, and only the best third continues at each rung.
+    /// Chooses points at random, and lets only the best third continue at each rung.
     Hyperband,
 }
 
 api::displayed_as_written!(Strategy);
 
 impl Strategy {
-    /// What the sampler does for it.
+    /// Returns the sampling method for this strategy.
     pub fn method(self) -> Method {
         match self {
             Self::Bayesian => Method::Bayesian,
@@ -161,28 +162,29 @@ impl Strategy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Resource {
-    /// The first rung; absent: 1.
+    /// The first rung. `None` means 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min: Option<u64>,
-    /// What a whole trial uses. A trial that goes on is stopped. Absent: trials end by themselves.
+    /// The resource of a full trial; a trial that exceeds it is stopped. `None` lets trials end by
+    /// themselves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max: Option<u64>,
 }
 
-/// What ends a search before its last trial.
+/// The criteria that end a search before its last trial.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Completion {
-    /// A trial has this value or a better one. Those that run are stopped.
+    /// Ends the search when a trial reaches this value. Running trials are stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<f64>,
-    /// So many trials in a row have not improved the best value.
+    /// Ends the search after this many trials in a row without improvement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub patience: Option<u32>,
-    /// The best value has improved by less than 1 % for a long time.
+    /// Ends the search once the best value has improved by less than 1 % over many trials.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub convergence: bool,
-    /// So much time has passed since its creation. Trials that run are stopped.
+    /// Ends the search this long after its creation. Running trials are stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_time: Option<Span>,
 }
@@ -191,9 +193,10 @@ pub struct Completion {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WarmStart {
-    /// Their ids. They must have ended.
+    /// The ids of the earlier searches, which must have ended.
     pub parents: Vec<String>,
-    /// They had other data or code, so their values only guide the search. Otherwise they count like its own.
+    /// Whether the parents used different data or code, so that their results only guide the
+    /// search. Otherwise they count as its own.
     #[serde(default)]
     pub is_transfer: bool,
 }

@@ -1,4 +1,4 @@
-//! What has become of a search and its trials.
+//! The status of a hyperparameter search and its trials.
 
 use std::collections::BTreeMap;
 
@@ -12,77 +12,79 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TuningStatus {
-    /// It has succeeded if it has ended by itself with a best trial.
+    /// The phase. A search succeeds if it ends by itself with a best trial.
     pub phase: Phase,
-    /// What it does or why it has ended, in one sentence.
+    /// One sentence on what the search is doing or why it ended.
     pub reason: String,
-    /// Something that does not work as asked, although the search continues.
+    /// A problem that does not stop the search.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// The seed that it uses.
+    /// The seed in use.
     pub seed: u64,
-    /// Its trials by their states.
+    /// The number of trials in each state.
     pub counts: Counts,
     /// The best of the trials that were not cut short. If there is none, the best of the stopped ones.
     pub best: Option<Trial>,
-    /// The best trial of the parents of a warm start with the same data and code, and the id of its search.
+    /// The id and best trial of the best warm-start parent, if the parents had the same data and
+    /// code.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub best_of_parents: Option<(String, Trial)>,
-    /// The latest trials, and all that have not ended. The others are in [`super::Page`]s.
+    /// The recent and unfinished trials. The others are in [`super::TrialPage`] records.
     pub trials: Vec<Trial>,
     /// The number of these pages.
     pub pages: u32,
-    /// Why it starts no more trials.
+    /// Why the search starts no more trials.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<End>,
-    /// When that was decided.
+    /// When `end` was set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decided_ms: Option<u64>,
-    /// When it ended.
+    /// When the search ended.
     pub ended_ms: Option<u64>,
     /// Each new best value, with the number of trials that had ended then.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub improvements: Vec<(u32, f64)>,
-    /// The metrics of its trials, as long as none has reported the objective.
+    /// The metric names that trials reported, kept until one reports the objective.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_metrics: Vec<String>,
-    /// What early stopping compares with: losses of the latest trials, by how often they had reported the objective.
+    /// Recent trials' losses for early stopping, keyed by how many times they had reported the
+    /// objective.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rungs: BTreeMap<u64, Vec<f64>>,
 }
 
 impl TuningStatus {
-    /// The number of trials that have ended since the best value last improved.
+    /// Returns the number of trials that have ended since the best value last improved.
     pub fn not_improving(&self) -> u32 {
         self.improvements.last().map_or(0, |(ended, _)| self.counts.ended() - ended)
     }
 }
 
-/// Numbers of trials.
+/// The number of trials in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// All so far.
+    /// All trials so far.
     pub created: u32,
-    /// Those whose programs have succeeded.
+    /// Trials whose program succeeded.
     pub succeeded: u32,
-    /// Those that have failed, or could not start.
+    /// Trials that failed or could not start.
     pub failed: u32,
-    /// Those that were stopped, for any reason.
+    /// Trials that were stopped for any reason.
     pub stopped: u32,
-    /// Those that have ended and have reported the objective, also as NaN or before a failure.
+    /// Ended trials that reported the objective, even as NaN or before a failure.
     pub reported: u32,
-    /// Those that have a [`Trial::value`].
+    /// Trials that have a [`Trial::value`].
     pub measured: u32,
 }
 
 impl Counts {
-    /// Those that have ended.
+    /// Returns the number of trials that have ended.
     pub fn ended(&self) -> u32 {
         self.succeeded + self.failed + self.stopped
     }
 
-    /// Those that have not.
+    /// Returns the number of trials that have not ended.
     pub fn running(&self) -> u32 {
         self.created - self.ended()
     }
@@ -92,77 +94,78 @@ impl Counts {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum End {
-    /// It has started as many as it may.
+    /// The maximum number of trials was started.
     Trials,
     /// Every combination was tried.
     Exhausted,
-    /// See [`super::Completion`].
+    /// A trial reached the target value.
     Target,
-    /// See [`super::Completion`].
+    /// Too many trials in a row brought no improvement.
     Patience,
-    /// See [`super::Completion`].
+    /// The best value has converged.
     Convergence,
-    /// See [`super::Completion`].
+    /// The time limit was reached.
     Time,
-    /// A user has stopped it.
+    /// A user stopped the search.
     Stopped,
-    /// It cannot continue, for this reason.
+    /// The search cannot continue, for this reason.
     Error(String),
 }
 
-/// One run with one point of the space.
+/// One run with one set of hyperparameter values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trial {
-    /// From 1.
+    /// The trial number, starting at 1.
     pub number: u32,
-    /// The name of its run. That of a SageMaker job has its capitals.
+    /// The name of the trial's run. A SageMaker job name keeps its capitals.
     pub name: String,
-    /// The index of its definition.
+    /// The index of the trial's definition.
     pub definition: usize,
-    /// The values, as its program gets them.
+    /// The hyperparameter values, as passed to the program.
     pub parameters: Point,
-    /// Its job or command; absent: there is none yet, or it was refused.
+    /// The trial's job or command. `None` if it does not exist yet or was refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<Reference>,
-    /// Queued, running, or how it has ended.
+    /// Queued, running, or a terminal phase.
     pub phase: Phase,
-    /// Why it has failed or was stopped, or has no value.
+    /// Why the trial failed, was stopped, or has no value.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The last value of the objective, once it has ended.
+    /// The objective's last value, once the trial has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub objective: Option<Number>,
-    /// The model that it has registered. SageMaker's jobs write theirs to S3.
+    /// The model that the trial registered. SageMaker jobs write theirs to S3 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<ModelId>,
-    /// When it was proposed.
+    /// When the trial was proposed.
     pub created_ms: u64,
-    /// When it was submitted.
+    /// When the trial was submitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub submitted_ms: Option<u64>,
-    /// When it first ran.
+    /// When the trial first ran.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
-    /// When it ended.
+    /// When the trial ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Whether it was stopped before its end: by the search, a rule or a user, but not by a limit of its own.
+    /// Whether the search, a rule or a user stopped the trial early. Reaching its own limit does
+    /// not count.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_cut_short: bool,
-    /// The last rung of Hyperband that it has reached.
+    /// The last Hyperband rung that the trial reached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rung: Option<u64>,
 }
 
 impl Trial {
-    /// Its result: the objective, if that is finite and the trial has not failed.
+    /// Returns the objective, if it is finite and the trial did not fail.
     pub fn value(&self) -> Option<f64> {
         let objective = self.objective.filter(|_| self.phase != Phase::Failed)?.0;
         objective.is_finite().then_some(objective)
     }
 
-    /// As the sampler sees it.
+    /// Converts the trial to the sampler's representation.
     pub fn sampled(&self, spec: &super::TuningSpec) -> space::Trial {
         let outcome = match self.value() {
             _ if self.ended_ms.is_none() => space::Outcome::Pending,

@@ -1,4 +1,4 @@
-//! Turns a template and the values of a trial into its run.
+//! Builds a trial's run from the search's template and the trial's hyperparameter values.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +17,26 @@ use crate::kinds::child::{Child, PREPARE, Request};
 use crate::kinds::{Plan, RecordOf, View, experiment, workload};
 use crate::text::quoted;
 
-/// The tag with which a trial names its search.
+/// The tag on a trial's run that names its search.
 pub const TUNING_TAG: &str = "tuning";
-/// The tag with its number.
+/// The tag that holds the trial number.
 pub const TRIAL_TAG: &str = "trial";
-/// Longest name of a search that is kept whole in the names of its trials.
+/// The longest search name that is kept whole in its trials' names.
 const STEM_BYTES_MAX: usize = 56;
-/// The same for SageMaker's names, which get eight more digits.
+/// The corresponding limit for SageMaker job names, which get eight more digits.
 const REQUEST_STEM_CHARS_MAX: usize = 47;
-/// All values of a range of integers are checked if it has no more than these.
+/// An integer range with at most this many values is checked exhaustively.
 const EXAMPLES_MAX: u64 = 16;
 
-/// A number that differs between searches, also if they have one name.
+/// Returns a hash that differs between searches, even if they share a name.
 pub(super) fn hash(id: &str, created_ms: u64, number: u32) -> u32 {
     let hash = blake3::hash(format!("{id} {created_ms} {number}").as_bytes());
     let [a, b, c, d, ..] = *hash.as_bytes();
     u32::from_be_bytes([a, b, c, d])
 }
 
-/// The name of a trial's run. Each has its own, so that the name of a model never means a worse trial than before.
+/// Returns the name of a trial's run. Each trial has its own, so that a model name never moves to a
+/// worse trial.
 pub(super) fn name(record: &RecordOf<Tuning>, definition: usize, number: u32) -> String {
     let (id, hash) = (&record.id, |number| hash(&record.id, record.created_ms, number));
     match record.spec.definitions.get(definition).map(|it| &it.template) {
@@ -50,7 +51,7 @@ pub(super) fn name(record: &RecordOf<Tuning>, definition: usize, number: u32) ->
     }
 }
 
-/// Submits the first trial that is ready, and prepares the others. True if there was one.
+/// Submits the first trial that is ready, and prepares the others. Returns whether one was ready.
 pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Plan) -> bool {
     let (spec, status, mut has_one) = (&record.spec, &mut record.status, false);
     for at in 0..status.trials.len() {
@@ -59,6 +60,7 @@ pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
         let Some(definition) = spec.definitions.get(trial.definition).filter(|_| is_waiting) else {
             continue;
         };
+
         let ready = match &definition.template {
             Template::Workload(template) => Some(workload_of(template, trial)),
             Template::Request(template) => {
@@ -69,6 +71,7 @@ pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
                 result
             }
         };
+
         let Some(ready) = ready.filter(|_| !has_one) else { continue };
         has_one = true;
         match view.refusal.clone().map_or(ready, Err) {
@@ -81,6 +84,7 @@ pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
                 if let Child::Workload(run) = &mut child {
                     name_objective(run, spec.direction, &definition.objective);
                 }
+
                 let tags = [(TUNING_TAG, record.id.clone()), (TRIAL_TAG, trial.number.to_string())];
                 let tags = tags.map(|(key, value)| (key.to_owned(), value));
                 plan.actions.push(child.tagged(tags.into()).into());
@@ -128,7 +132,7 @@ fn fixed_of(request: &Request) -> Point {
     serde_json::from_value(request.arguments["HyperParameters"].clone()).unwrap_or_default()
 }
 
-/// The values that a template gives to parameters.
+/// Returns the parameter values that the template itself sets.
 pub(super) fn fixed(definition: &Definition) -> Point {
     match &definition.template {
         Template::Request(request) => fixed_of(request),
@@ -144,36 +148,39 @@ pub(super) fn fixed(definition: &Definition) -> Point {
     }
 }
 
-/// Whether a parameter is a key of the job file, such as `batch.global`. Otherwise it is a hyperparameter.
+/// Returns whether a parameter is a job file key, such as `batch.global`, rather than a
+/// hyperparameter.
 pub fn is_job_key(parameter: &str) -> bool {
     parameter.contains('.') || parameter == "seed"
 }
 
-/// A job with the values of a trial.
+/// Returns the template job with a trial's values applied.
 ///
 /// # Errors
-/// If a key does not exist, or the job is not valid then.
-pub fn job_with(template: &JobSpec, point: &Point) -> Result<JobSpec, String> {
+/// Fails if a key does not exist, or the resulting job is invalid.
+pub fn job_with(template: &JobSpec, point: &Point) -> Result<JobSpec, TrialJobError> {
     let mut job = json!(template);
     for (name, text) in point {
         let path = if is_job_key(name) { name.clone() } else { format!("hyperparameters.{name}") };
         let mut slot = &mut job;
         for key in path.split('.') {
-            let missing = || format!("a job has no key {}", quoted(&path));
+            let missing = || TrialJobError::UnknownKey { path: quoted(&path) };
             slot = slot.as_object_mut().ok_or_else(missing)?.entry(key).or_insert(Value::Null);
         }
-        // The template has all defaults, so it tells the type.
+
+        // The template includes all defaults, so the existing value shows the expected type.
         *slot = match serde_json::from_str::<Value>(text) {
             Ok(value) if slot.is_f64() && value.is_number() => json!(value.as_f64()),
             Ok(value) if slot.is_number() && value.is_f64() => {
-                return Err("expected a whole number: write int:MIN..MAX".into());
+                return Err(TrialJobError::ExpectedInteger);
             }
             Ok(value) if !slot.is_string() || slot == AUTO => value,
             _ => json!(text),
         };
     }
-    let job: JobSpec = api::json::convert(&job).map_err(|e| with_suggestion(&e.to_string()))?;
-    job.validate().map_err(|error| error.to_string())?;
+
+    let job: JobSpec = api::json::convert(&job).map_err(TrialJobError::Deserialize)?;
+    job.validate()?;
     Ok(job)
 }
 
@@ -186,7 +193,7 @@ fn command_with(template: &CommandSpec, point: &Point) -> CommandSpec {
     command
 }
 
-/// Replaces each `{name}` that has a value. `${name}` belongs to the shell.
+/// Replaces each `{name}` that has a value. `${name}` is left for the shell.
 fn fill<'a>(text: &str, mut value_of: impl FnMut(&str) -> Option<&'a str>) -> String {
     let (mut filled, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('{') {
@@ -200,7 +207,7 @@ fn fill<'a>(text: &str, mut value_of: impl FnMut(&str) -> Option<&'a str>) -> St
     filled + rest
 }
 
-/// The values of a range with which a template is checked.
+/// Returns the values from a range that are used to validate a template.
 pub fn examples(range: &Range) -> Vec<String> {
     match (range, range.count()) {
         (Range::Categories(values), _) => values.clone(),
@@ -210,7 +217,7 @@ pub fn examples(range: &Range) -> Vec<String> {
     }
 }
 
-/// Checks that each parameter has its place in the template.
+/// Checks that each searched parameter can be applied to the template.
 pub(super) fn check(definition: &Definition) -> Result<(), String> {
     let ranges = definition.space.ranges();
     let spec = match &definition.template {
@@ -218,6 +225,7 @@ pub(super) fn check(definition: &Definition) -> Result<(), String> {
         Template::Request(it) => return Err(format!("{} is no trial", quoted(&it.operation))),
         Template::Workload(spec) => &**spec,
     };
+
     if let Some(title) = spec.clone().take_experiment() {
         experiment::check_title(&title).map_err(|refusal| refusal.to_string())?;
     }
@@ -240,7 +248,7 @@ fn check_command(command: &CommandSpec, names: &[&str]) -> Result<(), String> {
     let mut unused = names.to_vec();
     let own = command.hyperparameters.iter().flat_map(BTreeMap::values);
     for text in command.argv.iter().chain(command.environment.values()).chain(own) {
-        // Elsewhere, braces may be the program's own.
+        // Only a whole value is checked for unknown names. Other braces may belong to the program.
         let value = text.split_once('=').filter(|(key, _)| !key.contains(' '));
         let value = value.map_or(text.as_str(), |(_, value)| value);
         let whole = value.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
@@ -251,11 +259,13 @@ fn check_command(command: &CommandSpec, names: &[&str]) -> Result<(), String> {
         if let Some(name) = whole.filter(is_name).filter(|name| !names.contains(name)) {
             return Err(format!("{}: {}", quoted(text), unknown("parameter", name, names)));
         }
+
         fill(text, |name| {
             unused.retain(|other| *other != name);
             None
         });
     }
+
     match unused.first() {
         Some(name) => Err(format!(
             "parameter {} is never used: write {} in the command, or in the value of a variable",
@@ -265,6 +275,28 @@ fn check_command(command: &CommandSpec, names: &[&str]) -> Result<(), String> {
         None => Ok(()),
     }
 }
+
+/// A trial's parameters cannot be applied to the job template.
+#[derive(Debug, thiserror::Error)]
+pub enum TrialJobError {
+    /// A parameter names a key that jobs do not have.
+    #[error("a job has no key {path}")]
+    UnknownKey {
+        /// The dotted key, quoted.
+        path: String,
+    },
+    /// An integer setting is given a fractional value.
+    #[error("expected a whole number: write int:MIN..MAX")]
+    ExpectedInteger,
+    /// The resulting document is not a job.
+    #[error("{}", with_suggestion(&.0.to_string()))]
+    Deserialize(serde_json::Error),
+    /// The resulting job fails validation.
+    #[error(transparent)]
+    Invalid(#[from] api::job::JobError),
+}
+
+api::error_into_message!(TrialJobError);
 
 #[cfg(test)]
 mod tests {

@@ -44,8 +44,8 @@ pub(super) fn check(spec: &CommandSpec) -> Result<(), Refusal> {
             spec.ranks.max()
         )));
     }
-    spec.watch().validate().map_err(Refusal::Invalid)?;
-    spec.queue.check().map_err(Refusal::Invalid)?;
+    spec.watch().validate().map_err(|error| Refusal::Invalid(error.to_string()))?;
+    spec.queue.check().map_err(|error| Refusal::Invalid(error.to_string()))?;
     spec.resources.validate().map_err(|error| Refusal::Invalid(error.to_string()))
 }
 
@@ -130,7 +130,7 @@ impl Leader {
         command: &Workload,
         spec: &CommandSpec,
     ) {
-        let (now, is_saving) = (self.now, self.is_saving(&command.id));
+        let (now, is_saving) = (self.now, self.workers.is_saving(&command.id));
         let mut presence = self.presence(command, now);
         let is_inherited = self.gangs.get(&command.id).is_some_and(|gang| !gang.is_mine());
         if is_inherited && command.phase() == Phase::Starting {
@@ -149,7 +149,7 @@ impl Leader {
         // A rank that has stopped exits with code 0, but has not finished.
         let stopped = gang.stopped.map(|_| "the ranks were stopped".to_owned());
         let damage = gang.damage();
-        let leaves = leaves.map(|worker| self.how_it_leaves(&worker));
+        let leaves = leaves.map(|worker| self.workers.how_it_leaves(&worker));
         let leaves = command.status.preempted.clone().or(leaves).or(stopped);
         if let Some(end) = End::of(command, spec, &failures, leaves.is_some()) {
             let relocation = self.decide_relocation(command);
@@ -192,10 +192,10 @@ impl Leader {
             return;
         }
         let has_started = |place: &Placement| {
-            self.task(command, place).is_some_and(|task| task.stage >= Stage::Started)
+            self.workers.task(command, place).is_some_and(|task| task.stage >= Stage::Started)
         };
         let app = presence.present.first().filter(|_| spec.app);
-        let app = app.and_then(|place| self.task(command, place)?.address);
+        let app = app.and_then(|place| self.workers.task(command, place)?.address);
         if command.phase() == Phase::Starting
             && presence.away.is_empty()
             && presence.present.iter().all(has_started)

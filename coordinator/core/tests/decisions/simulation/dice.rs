@@ -1,4 +1,5 @@
-//! Random choices. Each step has dice of its own, so it chooses the same when other steps are left out.
+//! Random choices. Each step has its own generator, so its choices stay the same when shrinking
+//! removes other steps.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -20,7 +21,7 @@ impl Dice {
         self.below(times) == 0
     }
 
-    /// One of these. It stays the same if others are missing.
+    /// Picks one candidate. The choice stays the same if other candidates are removed.
     pub fn among<T: Hash>(&mut self, all: impl IntoIterator<Item = T>) -> Option<T> {
         let salt = self.0.next_u64();
         all.into_iter().min_by_key(|one| {

@@ -1,6 +1,7 @@
-//! A simulation of the whole control plane. A seed gives a list of steps (`steps.txt`): requests of every kind, the work
-//! of workers and tasks, and faults. `world` carries them out, and `audit` checks every commit against its own account.
-//! Then the faults end, and everything must come to rest.
+//! A simulation of the whole control plane. A seed expands to a list of steps (see `steps.txt`):
+//! requests of every kind, worker and task activity, and faults. `world` executes the steps, and
+//! `audit` checks every commit against an independent model. Then the faults stop, and the cluster
+//! must settle.
 //!
 //! A failure prints its seed and the shortest list of steps that was found to fail in the same way.
 //! `docs/reference/tests.md` lists the variables that choose the seeds, or replay such a list.
@@ -20,9 +21,9 @@ use self::reach::Reach;
 use self::shrink::Failure;
 use self::world::World;
 
-/// Seeds between two lines of progress.
+/// The number of seeds between two progress lines.
 const SHOWN: u64 = 250;
-/// The most lists that are tried for one failure.
+/// The most step lists to try when shrinking one failure.
 const TRIES: u64 = 1_000;
 
 #[test]
@@ -61,10 +62,12 @@ fn many_seeds() {
         println!("{story}");
         return assert!(outcome.is_ok(), "the steps fail");
     }
+
     let first = number("SIMULATION_FIRST").unwrap_or(0);
     let seeds = first..first + number("SIMULATION_SEEDS").unwrap_or(10_000);
     let cores = std::thread::available_parallelism().map_or(1, |it| it.get() as u64);
     let reach = run(&grammar, seeds, number("SIMULATION_THREADS").unwrap_or(cores));
+
     if reach.seeds() >= reach::MANY {
         reach.check_all_kinds();
         reach.check_gangs();
@@ -80,6 +83,7 @@ fn one_seed_gives_the_same_log_twice_and_its_steps_can_be_read_back() {
         world.play(steps);
         world.shell.log
     };
+
     let printed: String = steps.iter().map(|step| format!("{step}\n")).collect();
     assert!(log(&steps) == log(&plan::parse(&printed)));
 }
@@ -89,7 +93,8 @@ fn number(variable: &str) -> Option<u64> {
     Some(text.to_string_lossy().parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
 }
 
-/// Plays the seeds, and returns what they have reached. Of those that fail in the same way, the first one is shrunk.
+/// Runs the seeds and returns their coverage. For each failure class, the lowest failing seed is
+/// shrunk.
 fn run(grammar: &Grammar, seeds: impl Iterator<Item = u64> + Send, threads: u64) -> Reach {
     let seeds = Mutex::new(seeds);
     let found = Mutex::new((Reach::default(), BTreeMap::<String, Vec<(u64, Failure)>>::new()));
@@ -111,16 +116,21 @@ fn run(grammar: &Grammar, seeds: impl Iterator<Item = u64> + Send, threads: u64)
             }
         }
     };
+
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
     let (reach, failures) = found.into_inner().expect("not poisoned");
     println!("{reach}");
-    for (seed, failure) in failures.values().filter_map(|all| all.iter().min_by_key(|it| it.0)) {
+
+    let first_per_class =
+        failures.values().filter_map(|class| class.iter().min_by_key(|(seed, _)| *seed));
+    for (seed, failure) in first_per_class {
         let tries = number("SIMULATION_TRIES").unwrap_or(TRIES);
         if tries > 0 {
             let steps = shrink::shrink(grammar.plan(*seed), failure, tries);
             println!("# seed {seed}, in {} steps\n{}", steps.len(), shrink::tell(&steps).0);
         }
     }
+
     let failed: Vec<u64> = failures.values().flatten().map(|(seed, _)| *seed).collect();
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     reach

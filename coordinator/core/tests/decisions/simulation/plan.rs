@@ -1,4 +1,4 @@
-//! Turns a seed into steps, by the grammar in `steps.txt`.
+//! Expands a seed into simulation steps, using the grammar in `steps.txt`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,10 +6,10 @@ use std::path::Path;
 
 use super::dice::Dice;
 
-/// Something that happens. `World::step` lists the verbs.
+/// One simulation event. `World::run_step` lists the verbs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// The seed of what it leaves open, such as which process dies.
+    /// The seed for the step's random choices, such as which process dies.
     pub dice: u64,
     pub text: String,
 }
@@ -20,7 +20,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// Reads steps as they are printed.
+/// Parses steps in their printed form.
 pub fn parse(text: &str) -> Vec<Step> {
     let step = |line: &str| {
         let (dice, text) = line.split_once(' ')?;
@@ -33,7 +33,7 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// The alternatives of each rule. One with a weight is there so many times.
+/// The alternatives of each rule. An alternative with weight `n` is listed `n` times.
 pub struct Grammar(BTreeMap<String, Vec<String>>);
 
 impl Grammar {
@@ -42,6 +42,7 @@ impl Grammar {
         let root = root.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
         let text =
             std::fs::read_to_string(Path::new(&root).join("tests/decisions/simulation/steps.txt"));
+
         let mut rules = BTreeMap::<String, Vec<String>>::new();
         for line in lines(&text.expect("the grammar").replace("\\\n", "")) {
             let (head, body) = line.split_once(" =").unwrap_or_else(|| panic!("no rule: {line}"));
@@ -56,7 +57,7 @@ impl Grammar {
         self.0["theme"].len() as u64
     }
 
-    /// The themes take turns, so that a few seeds have all of them.
+    /// Returns the seed's theme. Themes rotate, so a few seeds cover all of them.
     pub fn theme(&self, seed: u64) -> &str {
         &self.0["theme"][(seed % self.themes()) as usize]
     }
@@ -68,7 +69,8 @@ impl Grammar {
         steps.map(|text| Step { dice: dice.below(1_000), text: text.to_owned() }).collect()
     }
 
-    /// `turn`: how many earlier seeds have this theme.
+    /// Expands the rules and choices in `text` into `output`. `turn` is the number of earlier seeds
+    /// with this theme.
     fn expand(&self, mut text: &str, turn: u64, dice: &mut Dice, out: &mut String) {
         while let Some(at) = text.find(['$', '<']) {
             out.push_str(&text[..at]);
@@ -80,11 +82,13 @@ impl Grammar {
                 text = after;
                 continue;
             }
+
             let (name, after) = split_while(rest, |it| it.is_ascii_lowercase() || it == '-');
             let (times, after) = match after.strip_prefix('*') {
                 Some(after) => split_while(after, |it| it.is_ascii_digit()),
                 None => ("1", after),
             };
+
             let choices = self.0.get(name).unwrap_or_else(|| panic!("no rule `{name}`"));
             for time in 0..times.parse::<u32>().expect("a number") {
                 out.extend((time > 0).then_some(';'));

@@ -1,18 +1,19 @@
-//! How often the interesting things have happened. Seeds that no longer reach them test nothing.
+//! Counts how often the simulation reaches interesting events. Seeds that no longer reach them test
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use coordinator_core::kinds::KINDS;
 
-/// So many seeds also reach what is rare.
+/// The number of seeds that must also reach the rare events.
 pub const MANY: u64 = 1_000;
 
-/// The kinds that a few seeds need not create, and why. Many seeds must.
+/// The kinds that only a full-coverage run must create, each with the reason.
 const RARE_KINDS: [(&str, &str); 1] =
     [("tuning-page", "it takes 60 trials, which is too slow for a development build")];
 
-/// What one seed of each theme reaches.
+/// Events that a run with one seed per theme must reach.
 const USUAL: &[&str] = &[
     "job succeeded",
     "command succeeded",
@@ -31,7 +32,7 @@ const USUAL: &[&str] = &[
     "evicted",
 ];
 
-/// What happens at least so often in 100 seeds of the theme `gangs`.
+/// Minimum event counts for 100 seeds of the `gangs` theme.
 const OF_GANGS: &[(&str, u64)] = &[
     ("job succeeded", 1),
     ("job failed", 1),
@@ -57,7 +58,7 @@ const OF_GANGS: &[(&str, u64)] = &[
     ("diagnoses", 25),
 ];
 
-/// What happens at least once in `MANY` seeds.
+/// Events that must occur at least once in `FULL_COVERAGE_SEEDS` seeds.
 const RARE: &[&str] = &[
     "tuning failed",
     "tuning stopped",

@@ -1,4 +1,4 @@
-//! Catches the failure of a list of steps, and leaves out the steps that it does not need.
+//! Catches a simulation failure, and shrinks the step list to the steps needed to reproduce it.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -10,11 +10,12 @@ use super::reach::Reach;
 use super::world::World;
 
 thread_local! {
-    /// Set while a simulation runs on this thread: where it has panicked, and why.
+    /// The location and message of a caught panic. `Some` only while a simulation runs on this
+    /// thread.
     static CAUGHT: RefCell<Option<(String, String)>> = const { RefCell::new(None) };
 }
 
-/// A check that has failed, or a panic of the core.
+/// A failed check, or a panic in the decision core.
 pub struct Failure {
     place: String,
     message: String,
@@ -23,7 +24,8 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The same for failures of one check. Names and numbers differ when steps are left out.
+    /// Returns a key shared by all failures of one check. The key omits names and numbers, which
+    /// change when steps are removed.
     pub fn class(&self) -> String {
         let mut words = self.message.split(|it: char| it == '`' || it.is_ascii_digit());
         format!("{} {}", self.place, words.next().unwrap_or_default())
@@ -41,7 +43,8 @@ pub fn attempt(steps: &[Step]) -> Result<Reach, Failure> {
     catch(&mut world, steps).map(|()| world.reach)
 }
 
-/// The steps, each with the leader's reasons as comments, and then the failure.
+/// Runs the steps and returns a transcript: each step with the leader's reasons as comments,
+/// followed by the failure.
 pub fn tell(steps: &[Step]) -> (String, Result<(), Failure>) {
     let mut world = World::new(true);
     let outcome = catch(&mut world, steps);
@@ -56,7 +59,8 @@ pub fn shrink(mut steps: Vec<Step>, failure: &Failure, tries: u64) -> Vec<Step> 
     minimize(steps, tries, |steps| same(steps).map(|it| it.steps))
 }
 
-/// Leaves out ever smaller parts, the last ones first. `fails`: after how many items a list fails.
+/// Removes ever smaller chunks, starting from the end. `fails_after` returns the number of items
+/// after which a list fails, or `None` if it passes.
 fn minimize<T: Clone>(
     mut items: Vec<T>,
     mut tries: u64,
@@ -74,6 +78,7 @@ fn minimize<T: Clone>(
             }
             (end, tries) = (start.min(items.len()), tries - 1);
         }
+
         if size <= 1 && items.len() == before {
             return items;
         }
@@ -83,7 +88,7 @@ fn minimize<T: Clone>(
 
 fn catch(world: &mut World, steps: &[Step]) -> Result<(), Failure> {
     static HOOK: Once = Once::new();
-    // Shrinking would print hundreds of panics. Those of other tests are printed as before.
+    // Shrinking would print hundreds of panics. Panics in other tests are still printed.
     HOOK.call_once(|| {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
@@ -95,6 +100,7 @@ fn catch(world: &mut World, steps: &[Step]) -> Result<(), Failure> {
             });
         }));
     });
+
     CAUGHT.set(Some(Default::default()));
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| world.play(steps)));
     let (place, message) = CAUGHT.take().unwrap_or_default();

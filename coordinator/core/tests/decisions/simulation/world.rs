@@ -1,4 +1,5 @@
-//! Everything around the leader, and the steps that move it.
+//! The simulated world around the leader (clients, workers, tasks, the store and Raft), and the
+//! steps that drive it.
 
 mod clients;
 mod commits;
@@ -25,10 +26,10 @@ use super::plan::Step;
 use super::reach::Reach;
 use crate::support::Shell;
 
-/// The simulation begins shortly before midnight, because costs are kept by the day.
+/// The simulation begins shortly before midnight, because costs are recorded per day.
 const START_MS: u64 = 86_400_000 - 20_000;
 
-/// After this time, the leader looks again at a record that could not read the archive.
+/// The delay before the leader retries a record whose archive read failed.
 const RETRY_MS: u64 = 1_000;
 
 pub struct World {
@@ -36,9 +37,9 @@ pub struct World {
     pub reach: Reach,
     /// How many steps have begun.
     pub steps: usize,
-    /// The steps and the leader's reasons, if they are wanted.
+    /// The steps and the leader's reasons. `None` unless a transcript was requested.
     pub story: Option<Vec<String>>,
-    /// Those of the present step.
+    /// The current step's random generator.
     dice: Dice,
     audit: Audit,
     commits: Commits,
@@ -47,11 +48,11 @@ pub struct World {
     store: Store,
     workers: BTreeMap<&'static str, Worker>,
     sessions: u64,
-    /// The ranks on `w3` compute otherwise than the others.
+    /// Whether the ranks on `w3` have different numerics from the others.
     is_mixed: bool,
-    /// By this time, the leader has tried again what needed the index.
+    /// The time by which the leader has retried everything that needed the archive index.
     caught_up: Millis,
-    /// No more faults.
+    /// Whether fault injection has ended.
     is_resting: bool,
 }
 
@@ -80,11 +81,13 @@ impl World {
         HOSTS[..3].iter().for_each(|host| self.add_worker(host.name));
         self.shell.now = self.shell.now.plus(START_MS);
         self.begin_term();
+
         for step in steps {
             self.story.iter_mut().for_each(|story| story.push(step.to_string()));
             (self.steps, self.dice) = (self.steps + 1, Dice::new(step.dice));
             self.step(&step.text);
         }
+
         self.dice = Dice::new(0);
         self.rest();
         self.check_log();
@@ -96,8 +99,9 @@ impl World {
         let number = || rest.parse::<u64>().expect("a number");
         let worker = || HOSTS.iter().find(|host| host.name == rest).expect("a worker").name;
         let name = || rest.parse().expect("a name");
+
         match verb {
-            // Clients. Some take the kinds among whose records they choose.
+            // Clients. Some verbs take the kinds from which they pick a record.
             "as" => self.clients.change_caller(rest),
             "submit" => self.submit(rest),
             "apply" => self.apply(rest),
@@ -130,7 +134,7 @@ impl World {
             // Processes.
             "progress" => self.progress_any(),
             "accident" => self.accident(),
-            // The leader's work beside its decisions.
+            // The leader's background work.
             "task" | "task-fails" | "task-is-lost" | "task-is-late" => self.end_any_task(verb),
             "adopt" => self.adopt(),
             "diagnose" => self.diagnose(),
@@ -148,7 +152,7 @@ impl World {
         }
     }
 
-    /// Everything that is well goes one step on.
+    /// Advances every healthy component by one step.
     fn round(&mut self, milliseconds: u64) {
         self.exchange(usize::MAX);
         self.end_all_tasks();
@@ -160,7 +164,7 @@ impl World {
         self.pass(milliseconds);
     }
 
-    /// Time goes by, and whoever can sends a heartbeat.
+    /// Advances the clock. Every worker that is able to sends a heartbeat.
     fn pass(&mut self, milliseconds: u64) {
         self.shell.now = self.shell.now.plus(milliseconds);
         self.send_heartbeats();
@@ -175,7 +179,8 @@ impl World {
         self.feed(Input::WasAway { milliseconds });
     }
 
-    /// Records leave Raft at any moment, and are needed again. The shell checks that readers see no difference.
+    /// Runs one archiver step. Records can leave Raft at any moment and be needed again; the test
+    /// harness checks that readers see no difference.
     fn archive(&mut self) {
         self.commit_all();
         self.shell.archive().into_iter().for_each(|input| self.feed(input));

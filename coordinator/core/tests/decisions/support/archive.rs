@@ -1,4 +1,4 @@
-//! The archiver's and the index's part, in memory.
+//! In-memory mocks of the archiver and the archive index.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -8,7 +8,7 @@ use api::records::AnyRecord;
 use coordinator_core::records::{Archive, Archiving, Head, KIND_ARCHIVE, Segment};
 use coordinator_core::{Input, RecordKey, Records, Transaction, Versioned, Write, archive, kinds};
 
-/// An index that loads every batch at once.
+/// An index that loads every batch immediately.
 #[derive(Debug, Default)]
 pub struct Index {
     records: Mutex<BTreeMap<RecordKey, Versioned>>,
@@ -54,7 +54,7 @@ impl Archive for Index {
     fn children(&self, parent: &RecordKey, limit: usize) -> Result<Vec<RecordKey>, String> {
         let children = self.select(limit, |_, found| {
             let record = serde_json::from_slice::<AnyRecord>(&found.json).ok();
-            record.and_then(|it| it.parent).is_some_and(|it| RecordKey::from(&it) == *parent)
+            record.and_then(|record| record.parent).is_some_and(|reference| RecordKey::from(&reference) == *parent)
         });
         Ok(children.into_iter().map(|(key, _)| key).collect())
     }
@@ -75,7 +75,7 @@ impl Archive for Index {
     }
 }
 
-/// Where the archiver of the present leader is.
+/// The state of the current leader's archiver.
 #[derive(Debug, Default)]
 pub enum Archiver {
     #[default]
@@ -85,7 +85,8 @@ pub enum Archiver {
 }
 
 impl Archiver {
-    /// Makes the next of its three steps, and returns what the leader is to be told.
+    /// Runs the next of the three steps (write, record, evict), and returns the resulting input for
+    /// the leader.
     pub fn step(&mut self, records: &Records, index: &Index) -> Option<Input> {
         match std::mem::take(self) {
             Self::Idle => {
@@ -95,13 +96,21 @@ impl Archiver {
             Self::Written(batch) if batch.is_empty() => None,
             Self::Written(batch) => {
                 let mut head = Head::clone(records.head());
-                let (last, (nonce, mark)) = (head.last() + 1, Default::default());
-                let (deleted_ms, moves) = Default::default();
-                head.segments.push(Segment { last, nonce, mark, bytes: 0, deleted_ms, moves });
+                let last = head.last() + 1;
+                head.segments.push(Segment {
+                    last,
+                    nonce: Default::default(),
+                    mark: Default::default(),
+                    bytes: 0,
+                    deleted_ms: Default::default(),
+                    moves: Default::default(),
+                });
                 head.kinds.extend(batch.iter().map(|(key, _)| key.kind.clone()));
+
                 let mut loaded = index.records.lock().expect("not poisoned");
                 loaded.extend(batch.iter().cloned());
                 loaded.retain(|_, found| !found.is_tombstone());
+
                 *self = Self::Recorded(
                     batch.iter().map(|(key, it)| (key.clone(), it.version)).collect(),
                 );
@@ -123,6 +132,7 @@ pub fn check_same(records: &Records, unarchived: &mut Records, transaction: &Tra
     };
     let writes = transaction.writes.iter().filter_map(plain).collect();
     unarchived.apply(records.applied(), &Transaction { writes, ..Transaction::default() });
+
     let moves = transaction.writes.iter().any(|write| write.key().kind == KIND_ARCHIVE);
     for kind in records.head().kinds.iter().filter(|_| moves) {
         assert!(
@@ -130,6 +140,7 @@ pub fn check_same(records: &Records, unarchived: &mut Records, transaction: &Tra
             "the records of {kind} differ"
         );
     }
+
     for RecordKey { kind, id } in transaction.writes.iter().map(Write::key) {
         assert!(
             kind == KIND_ARCHIVE || records.get(kind, id) == unarchived.get(kind, id),

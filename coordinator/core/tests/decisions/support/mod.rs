@@ -1,6 +1,6 @@
-//! The shell's part, in a few lines and without a network: decide, commit, apply, then run the
-//! effects, one input at a time, with a tick after every commit. Shared by the golden scripts and
-//! the simulation.
+//! A minimal in-memory coordinator around the decision core. For each input it decides, commits and
+//! applies, with a tick after every commit, and returns the effects. The golden scripts and the
+//! simulation share it.
 
 pub mod archive;
 mod workloads;
@@ -25,13 +25,13 @@ use self::workloads::Workloads;
 pub const LEASE_MS: u64 = 5_000;
 const GRACE_MS: u64 = 10_000;
 
-/// Ticks after one input before it counts as one that never settles.
+/// The most ticks that may follow one input before the decisions count as never settling.
 const TICKS_MAX: usize = 200;
 
-/// What one decision led to.
+/// One decision and its result.
 #[derive(Default)]
 pub struct Step {
-    /// Whether it was a tick that followed a commit.
+    /// Whether the input was the tick that follows a commit.
     pub is_tick: bool,
     pub decision: Decision,
     /// Set when the transaction was applied, or a retry was answered without deciding.
@@ -48,10 +48,11 @@ pub struct Shell {
     pub log: Vec<Transaction>,
     /// Whether the leader cannot read the archive.
     pub is_behind: bool,
-    /// For the next leader.
+    /// The retention period that the next leader will use.
     pub retention_ms: Option<u64>,
     index: Arc<archive::Index>,
     archiver: archive::Archiver,
+    /// A copy of the records that is never archived, for comparison.
     unarchived: Records,
     workloads: Workloads,
     node: u64,
@@ -84,6 +85,7 @@ impl Shell {
         let (records, now) = (Records::default(), Millis(1_767_225_600_000));
         let leader = leader(1, &records, now, None);
         let index = Arc::<archive::Index>::default();
+
         Self {
             records: records.with_archive(index.clone()),
             leader,
@@ -100,7 +102,7 @@ impl Shell {
         }
     }
 
-    /// Another coordinator takes over; all that was volatile is gone.
+    /// Fails over to a new leader, which discards all volatile state.
     pub fn new_leader(&mut self) {
         self.node += 1;
         self.leader = leader(self.node, &self.records, self.now, self.retention_ms);
@@ -112,7 +114,8 @@ impl Shell {
         Saved { records, unarchived, workloads: self.workloads.clone(), position: self.log.len() }
     }
 
-    /// Of the transactions since `saved`, only the first ones were committed. A new leader must follow.
+    /// Keeps only the first `committed` transactions after `rollback_point`. The caller must then
+    /// start a new leader.
     pub fn truncate(&mut self, saved: Saved, committed: usize) {
         let later = self.log.split_off(saved.position);
         (self.records, self.unarchived) = (saved.records, saved.unarchived);
@@ -122,26 +125,28 @@ impl Shell {
         }
     }
 
-    /// What a leader commits first, unless that was done before.
+    /// Commits a leader's first transaction, which creates the default experiment, unless that was
+    /// done before.
     pub fn create_default(&mut self) -> Option<Step> {
         experiment::create_default(&self.records, self.now).map(|it| self.commit(it))
     }
 
-    /// Records which workers there are, if that has changed.
+    /// Records the set of workers, if it has changed.
     pub fn call_roll(&mut self) -> Option<Step> {
         self.leader.call_roll(self.now).map(|it| self.commit(it))
     }
 
-    /// The next step of the archiver: it writes a segment, has it recorded, and has its records evicted.
+    /// Runs the archiver's next step: writing a segment, recording it, or evicting its records.
     pub fn archive(&mut self) -> Option<Input> {
         self.archiver.step(&self.records, &self.index)
     }
 
-    /// One input and the ticks that follow it.
+    /// Processes one input and the ticks that follow it, and returns their decisions.
     pub fn feed(&mut self, input: Input, request_id: Option<&str>) -> Vec<Step> {
         if let Some(outcome) = request_id.and_then(|id| self.records.outcome(id)) {
             return vec![Step { outcome: Some(outcome.clone()), ..Step::default() }];
         }
+
         let is_metric = is_metric(&input);
         let is_request = matches!(input, Input::Command { .. });
         let mut steps = vec![self.decide(input, request_id)];
@@ -149,6 +154,7 @@ impl Shell {
             !(is_metric && steps[0].decision.transaction.is_some()),
             "a metric or heartbeat gave a transaction"
         );
+
         let reply = &steps[0].decision.reply;
         assert_eq!(reply.is_some(), is_request, "who asks is answered, and nobody else");
         if let Some(Err(refusal)) = reply {
@@ -156,6 +162,7 @@ impl Shell {
             assert!(!text.ends_with('.') && !text.is_empty(), "a refusal is a fragment: {text}");
             assert!(steps[0].decision.transaction.is_none(), "refused and written: {text}");
         }
+
         let ticks_before = steps.len();
         while steps.last().is_some_and(|step| step.decision.transaction.is_some()) {
             assert!(steps.len() - ticks_before < TICKS_MAX, "the decisions never settle");
@@ -163,6 +170,7 @@ impl Shell {
             step.is_tick = true;
             steps.push(step);
         }
+
         if steps[0].outcome.is_some() {
             self.workloads.check_settled(&self.records);
         }
@@ -174,9 +182,11 @@ impl Shell {
         let mut decision = self.leader.decide(&self.records, self.now, input);
         self.index.is_down.store(false, Ordering::Relaxed);
         assert_eq!(self.leader.misled(), None, "a lagging index must not end a term");
+
         let Some(transaction) = &mut decision.transaction else {
             return Step { decision, ..Step::default() };
         };
+
         self.requests += 1;
         let own = || format!("own-{}", self.requests);
         transaction.request_id = request_id.map_or_else(own, str::to_owned);
@@ -193,9 +203,11 @@ impl Shell {
     fn apply(&mut self, transaction: &Transaction) -> Vec<Decoded> {
         let decoded = Transaction::decode(&transaction.encode()).expect("decodes");
         assert_eq!(decoded, *transaction);
+
         let outcome = self.records.apply(self.records.applied() + 1, transaction);
         assert_eq!(outcome, Outcome::Committed, "the leader is the only writer: {transaction:?}");
         archive::check_same(&self.records, &mut self.unarchived, transaction);
+
         self.log.push(decoded);
         self.workloads.follow(&self.records, transaction)
     }
@@ -231,13 +243,13 @@ fn is_metric(input: &Input) -> bool {
     }
 }
 
-/// The report about a step of which only the number matters.
+/// Returns placeholder metrics for a training step.
 pub fn metrics(step: TrainStep) -> StepMetrics {
     let (loss, accuracy) = (Some(0.0), Some(0.0));
     StepMetrics { step, last_step: TrainStep(1000), loss, accuracy, ..StepMetrics::default() }
 }
 
-/// A checkpoint without metrics.
+/// Returns a checkpoint without metrics.
 pub fn fact(job: &str, generation: Generation, step: u64, digest: &str) -> CheckpointFact {
     CheckpointFact {
         step: TrainStep(step),
@@ -249,7 +261,7 @@ pub fn fact(job: &str, generation: Generation, step: u64, digest: &str) -> Check
     }
 }
 
-/// The first message of a worker without tasks.
+/// Returns the first message of a worker that has no tasks.
 pub fn hello(name: &str, slots: u32) -> WorkerHello {
     WorkerHello {
         takes_offloads: true,

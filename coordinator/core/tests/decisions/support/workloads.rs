@@ -1,4 +1,5 @@
-//! What must always hold for jobs, commands and replicas, in the golden scripts and in the simulation.
+//! Invariants of jobs, commands and replicas, checked in both the golden scripts and the
+//! simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -13,22 +14,24 @@ use coordinator_core::{Records, Transaction, Write};
 /// Decoding takes most of a test's time, so each version of a workload is decoded once.
 pub type Decoded = Rc<Workload<Spec>>;
 
-/// All workloads, by their ids.
+/// Tracks all workloads, and checks their invariants after each transaction.
 #[derive(Clone, Default)]
 pub struct Workloads {
     all: BTreeMap<String, Decoded>,
-    /// The step of the last checkpoint that each has had.
+    /// The step of each workload's last checkpoint.
     checkpoints: BTreeMap<String, Step>,
-    /// Those that were written since the decisions last settled.
+    /// The ids of the workloads written since the decisions last settled.
     written: BTreeSet<String>,
     has_written_endpoint: bool,
 }
 
 impl Workloads {
-    /// Checks a transaction that `records` contain, and returns the workloads that it has written.
+    /// Checks a transaction that was already applied to `records`, and returns the workloads that
+    /// it wrote.
     pub fn follow(&mut self, records: &Records, transaction: &Transaction) -> Vec<Decoded> {
         let writes = transaction.writes.iter().filter(|it| !matches!(it, Write::Evict { .. }));
         let keys: BTreeSet<_> = writes.map(Write::key).collect();
+
         let mut written = Vec::new();
         for key in keys.iter().filter(|key| Spec::KINDS.contains(&key.kind.as_str())) {
             let Some((_, after)) = records.read(&key.kind, &key.id).expect("readable") else {
@@ -42,16 +45,18 @@ impl Workloads {
             self.written.insert(key.id.clone());
             written.push(after);
         }
+
         let checkpoints = keys.iter().filter(|key| key.kind == KIND_CHECKPOINT);
         let owners = checkpoints.filter_map(|key| self.all.get(key.id.split('/').next()?));
         for workload in written.iter().chain(owners) {
             check_checkpoint(records, workload, &mut self.checkpoints);
         }
+
         self.has_written_endpoint |= keys.iter().any(|key| key.kind == "endpoint");
         written
     }
 
-    /// What must hold once the decisions have settled.
+    /// Checks the invariants that hold once the decisions have settled.
     pub fn check_settled(&mut self, records: &Records) {
         let (written, has_endpoint) =
             (std::mem::take(&mut self.written), std::mem::take(&mut self.has_written_endpoint));
@@ -67,11 +72,12 @@ impl Workloads {
     }
 }
 
-/// The ways a workload may go: a terminal phase is left by a person only, a generation never goes back, and no two
-/// workloads have one id.
+/// Asserts that a transition is legal: only a user takes a workload out of a terminal phase, the
+/// generation never decreases, and no two workloads share an id.
 fn check_change(before: &Workload<Spec>, after: &Workload<Spec>) {
     let (id, was, phase) = (&after.id, before.status.phase, after.status.phase);
     let (former, generation) = (before.status.generation, after.status.generation);
+
     assert_eq!(before.spec.kind(), after.spec.kind(), "two workloads have the id `{id}`");
     assert!(generation >= former, "`{id}` went from {former} to {generation}");
     assert!(
@@ -81,16 +87,19 @@ fn check_change(before: &Workload<Spec>, after: &Workload<Spec>) {
             || publish::has_failed(&after.status),
         "`{id}` went from {was} to {phase}"
     );
+
     let begins = matches!(was, Phase::Queued | Phase::Starting | Phase::Running)
         && (phase == Phase::Starting || matches!(after.spec, Spec::Replicas(_)));
     assert!(generation == former || begins, "`{id}` began {generation} from {was} to {phase}");
 }
 
-/// The checkpoint of a workload is recorded, and is older than the last one only if that is damaged.
+/// Asserts that a workload's checkpoint is recorded, and is older than the previous one only if
+/// that one is damaged.
 fn check_checkpoint(records: &Records, job: &Workload<Spec>, last: &mut BTreeMap<String, Step>) {
     let Some(fact) = &job.status.checkpoint else { return };
     let id = CheckpointRecord::id(&job.id, fact.step);
     assert!(records.get(KIND_CHECKPOINT, &id).is_some(), "`{id}` is not recorded");
+
     let former = last.insert(job.id.to_string(), fact.step);
     let is_damaged = |step| {
         let id = CheckpointRecord::id(&job.id, step);
@@ -101,7 +110,7 @@ fn check_checkpoint(records: &Records, job: &Workload<Spec>, last: &mut BTreeMap
     assert!(is_newer, "`{id}` came after {former:?}");
 }
 
-/// Replicas that go on are what their endpoint wants.
+/// Asserts that active replicas match what their endpoint specifies.
 fn check_replicas(records: &Records, replicas: &Workload<Spec>) {
     let (Spec::Replicas(spec), phase) = (&replicas.spec, replicas.status.phase) else { return };
     if phase.is_terminal() || phase == Phase::Stopping {
@@ -111,6 +120,7 @@ fn check_replicas(records: &Records, replicas: &Workload<Spec>) {
     if parent.kind != "endpoint" {
         return;
     }
+
     let found = records.read::<EndpointRecord>(&parent.kind, &parent.id);
     let status = found.expect("readable").expect("it outlives its replicas").1.status;
     let mut all = status.newest_variants().iter().chain(&status.shadow);
@@ -126,17 +136,20 @@ fn check_gang(Workload { id, spec, status, .. }: &Workload<Spec>) {
         Spec::Command(command) => command.ranks,
         Spec::Replicas(_) => return,
     };
+
     if status.phase.is_active() {
         let ranks: Vec<u32> = status.gang.iter().map(|place| place.rank.0).collect();
-        // Members that are too few meet once more, to save what they hold.
+        // A gang below its minimum size regroups once more, to save its state.
         let fewest = if status.regroups == 0 { asked.min() } else { 1 };
         let is_whole = (fewest..=asked.max()).contains(&(ranks.len() as u32));
         assert!(is_whole, "placed in part: `{id}` {status:?}");
+
         let expected: Vec<u32> = (0..ranks.len() as u32).collect();
         assert_eq!(ranks, expected, "ranks are numbered without gaps: `{id}` {status:?}");
         let is_sorted = status.gang.iter().map(|place| &place.worker).is_sorted();
         assert!(is_sorted, "ranks are numbered worker by worker: `{id}` {status:?}");
     }
+
     let (used, book) = (status.cost.total().rank_ms, status.goodput.total_ms());
     assert_eq!(used, book, "what ranks cost and what they did differ: `{id}` {status:?}");
     assert_eq!(status.phase.is_terminal(), status.ended_ms.is_some(), "`{id}` {status:?}");

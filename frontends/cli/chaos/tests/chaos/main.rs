@@ -1,4 +1,5 @@
-//! Plans, traces and the simulator. They are one test program, because linking takes long.
+//! Tests of fault plans, spot traces and the simulator. They share one binary, because linking is
+//! slow.
 
 mod goodput;
 mod plans;

@@ -1,5 +1,5 @@
-//! Both formats are read, mistakes in them are named with their line, and the samples that are
-//! shipped are what the generator makes, with the statistics of their models.
+//! Tests that both spot trace formats are parsed, that errors report their line, and that the
+//! generated samples match the statistics of the published traces.
 
 use chaos::{Change, Trace, samples};
 
@@ -35,6 +35,7 @@ fn nodes_that_come_and_go_by_name_become_changes() {
         [60000, \"no-op\", {\"nodes\": [], \"duration\": 60000}]\n\
         [120000, \"remove\", {\"nodes\": [\"a\"], \"duration\": 60000}]\n\
         [180000, \"migration\", {\"nodes\": [], \"duration\": 30000}]\n";
+
     let trace = Trace::parse(text).expect("a trace");
     assert_eq!(counts(&trace), [(0, 2), (120_000, 1)]);
     assert_eq!(trace.end_ms(), 210_000);
@@ -46,6 +47,7 @@ fn marks_and_indented_comments_are_passed_over_and_gaps_are_rounded() {
                 # another\n\"data\": [1, 2]}\n";
     let trace = Trace::parse(text).expect("a trace");
     assert_eq!(counts(&trace), [(0, 1), (290, 2)]);
+
     let text = "\t# a comment\n[0, \"add\", {\"nodes\": [\"a\"], \"duration\": 5}]\n";
     assert_eq!(counts(&Trace::parse(text).expect("a trace")), [(0, 1)]);
 }
@@ -105,20 +107,22 @@ fn fewer_nodes_keep_the_shape_and_the_last_one() {
     assert_eq!(scaled.scaled_to(8), scaled, "only ever down");
 }
 
-/// Statistics of the published files, computed from them: 0.31 to 0.50 drops an hour, 6.8 to 8.8 of
-/// 16 nodes in the mean, none for 37 to 56 % of the time; and per hour 9, 6, 8 and 3 drops, 7, 4, 12
-/// and no grows.
+/// The published SkyPilot traces have 0.31 to 0.50 drops per hour, a mean of 6.8 to 8.8 out of 16
+/// nodes, and no nodes for 37 to 56 % of the time. The four Parcae traces shrink 9, 6, 8 and 3
+/// times, and grow 7, 4, 12 and 0 times.
 #[test]
 fn samples_have_the_statistics_of_their_models() {
     for seed in [SEED, 2, 3] {
         let samples = samples(seed);
         let of = |index: usize| samples[index].trace().expect("a trace").statistics();
+
         let sky = of(0);
         let rate = sky.drops as f64 / sky.hours;
         assert!((0.28..0.55).contains(&rate), "seed {seed}: {rate} drops an hour");
         assert!((5.5..9.5).contains(&sky.mean), "seed {seed}: {sky:?}");
         assert!((0.35..0.62).contains(&sky.zero), "seed {seed}: {sky:?}");
         assert_eq!(sky.peak, 16);
+
         let hours = [1, 2, 3, 4].map(of);
         assert_eq!(hours.map(|hour| hour.drops), [9, 6, 8, 3], "seed {seed}");
         assert_eq!(hours.map(|hour| hour.grows), [7, 4, 12, 0], "seed {seed}");

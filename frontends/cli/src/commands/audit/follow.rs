@@ -1,4 +1,5 @@
-//! Prints the entries of the audit log in their order, for another system: `cluster audit --follow` and `--cursor`.
+//! Prints audit log entries in order, for export to another system. Implements
+//! `cluster audit --follow` and `--cursor`.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -14,24 +15,26 @@ use crate::error::{CliError, Context, Result};
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// Prints what is new.
+/// Tracks a position in the audit log, and prints the entries after it.
 pub(super) struct Follower<'a> {
     client: &'a ClusterClient,
-    /// The file that has `last`.
+    /// The file in which `last_entry` is persisted.
     cursor: Option<&'a Path>,
     /// The last entry that was handled, printed or not.
     last: Option<Entry>,
-    /// The entries up to this one were in the store. They cannot change while the cluster answers.
+    /// The number of the last entry known to be in the store. Entries up to it cannot change while
+    /// the cluster stays reachable.
     stored: u64,
 }
 
 impl<'a> Follower<'a> {
-    /// Begins after this entry.
+    /// Starts after `last_entry`.
     pub(super) fn after(client: &'a ClusterClient, last: Option<Entry>) -> Self {
         Self { client, cursor: None, last, stored: 0 }
     }
 
-    /// Begins after the entry in the file, or with the first one if there is no file.
+    /// Starts after the entry in the cursor file, or at the start of the log if the file does not
+    /// exist.
     pub(super) fn at(client: &'a ClusterClient, cursor: &'a Path) -> Result<Self> {
         let what = format!("cannot use the cursor `{}`", cursor.display());
         let last = match std::fs::read(cursor) {
@@ -43,13 +46,14 @@ impl<'a> Follower<'a> {
                 })?
             }
         };
+
         let follower = Self { cursor: Some(cursor), ..Self::after(client, last) };
-        // Fails before anything is printed.
+        // Save now, so that an unwritable cursor file fails before anything is printed.
         follower.save()?;
         Ok(follower)
     }
 
-    /// Goes on for ever, also while the cluster does not answer.
+    /// Prints new entries forever, retrying while the cluster is unavailable.
     pub(super) async fn follow(&mut self, print: impl Fn(&Entry)) -> Result<()> {
         let mut has_warned = false;
         loop {
@@ -67,15 +71,20 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// The chain can only be checked from its end. So this first walks back to the oldest new page, and keeps only
-    /// where each page begins.
+    /// Prints all entries after `last_entry`.
+    ///
+    /// The hash chain can only be verified from its newest end. So this first walks back to the
+    /// oldest unread page, remembering only where each page starts, and then reads the pages in
+    /// order.
     pub(super) async fn catch_up(&mut self, print: impl Fn(&Entry)) -> Result<()> {
-        let (mut pages, mut is_oldest): (Vec<Option<Link>>, _) = (vec![None], true);
+        let mut pages: Vec<Option<Link>> = vec![None];
+        let mut is_oldest = true;
         while let Some(from) = pages.last().cloned() {
             let done = self.last.as_ref().map_or(0, |last| last.number);
-            // After a restore, its number may be that of another entry.
+            // After a restore, this number may belong to a different entry, so fetch it again.
             let doubted = self.last.as_ref().filter(|_| is_oldest && done > self.stored);
             let after = done - u64::from(doubted.is_some());
+
             let search = Search { after: Some(after), limit: usize::MAX, ..Search::default() };
             let request = Request { search: Some(search), from };
             let page: Page = self.client.execute(&Command::Audit { request }).await?;
@@ -83,6 +92,7 @@ impl<'a> Follower<'a> {
                 pages.push(Some(older));
                 continue;
             }
+
             if let Some(last) = doubted
                 && page.problems.is_empty()
                 && page.entries.last() != Some(last)
@@ -93,12 +103,14 @@ impl<'a> Follower<'a> {
                 let hint = "start again with a new --cursor file, and with --since to leave out what you have";
                 return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
             }
+
             (self.stored, is_oldest) = (page.head.number, false);
             page.entries.iter().rev().filter(|entry| entry.number > done).for_each(&print);
             if let Some(newest) = page.entries.into_iter().next().filter(|it| it.number > done) {
                 self.last = Some(newest);
                 self.save()?;
             }
+
             super::check(&page.problems)?;
             pages.pop();
         }

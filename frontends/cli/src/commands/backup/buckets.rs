@@ -1,5 +1,8 @@
-//! What the objects of a folder do not tell about its buckets: empty folders, and the times of the files. The attributes of an
-//! object belong to its time, and triggers take an object with another time for a new one.
+//! Backs up the bucket metadata of a file system store that the objects alone do not carry: empty
+//! folders and modification times.
+//!
+//! The times matter because an object's attributes are tied to its modification time, and because
+//! triggers treat an object with a different time as new.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,7 +16,7 @@ use super::folder::Sum;
 use crate::error::{Context, Result};
 use crate::output;
 
-/// By the keys in the store.
+/// The empty folders and modification times in the buckets, identified by store key.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Details {
     empty: Vec<String>,
@@ -21,7 +24,7 @@ pub(super) struct Details {
 }
 
 impl Details {
-    /// Those of the objects that were copied from the store in `root`.
+    /// Collects the metadata of the objects that were `copied` from the store in `root`.
     pub(super) fn find(root: &Path, copied: &BTreeMap<String, Sum>) -> Result<Self> {
         let (mut details, mut open) = (Self::default(), vec!["buckets".to_owned()]);
         while let Some(key) = open.pop() {
@@ -44,22 +47,27 @@ impl Details {
                 }
                 Ok(())
             };
+
             match visit() {
-                // It was deleted meanwhile.
+                // The path was deleted during the walk.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 visited => visited.or_usage(format!("cannot read `{}`", path.display()))?,
             }
         }
+
         Ok(details)
     }
 
-    /// Gives them to the store in `root`, except to the objects that it has `kept`.
+    /// Applies the metadata to the store in `root`, except to the `kept` objects, which it already
+    /// had.
     pub(super) fn restore(&self, root: &Path, kept: &BTreeSet<String>) -> Result<()> {
         let is_inside =
             |key: &str| Path::new(key).components().all(|it| matches!(it, Component::Normal(_)));
+
         for key in self.empty.iter().filter(|key| is_inside(key)) {
             fs::create_dir_all(root.join(key)).or_usage(format!("cannot create `{key}`"))?;
         }
+
         for (key, time) in
             self.modified.iter().filter(|(key, _)| is_inside(key) && !kept.contains(*key))
         {

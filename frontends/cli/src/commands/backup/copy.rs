@@ -1,7 +1,8 @@
-//! Copies the store of a cluster that runs.
+//! Copies the object store of a running cluster for a backup.
 //!
-//! It deletes objects that newer ones replace. So a backup takes several rounds: each reads the records again and copies what is
-//! new, until the copy has what these records need.
+//! The cluster keeps deleting objects that newer ones replace, so a backup takes several rounds.
+//! Each round reads the records again and copies the new objects, until the copy has everything
+//! that these records refer to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,29 +18,29 @@ use super::buckets::Details;
 use super::folder::{KEYS, OBJECTS, Sum, copy_all};
 use crate::error::{CliError, Context, Result};
 
-/// A listing is no snapshot: an object that moves meanwhile is only in the next one.
+/// A listing is not a snapshot: an object that moves during one listing appears only in the next.
 const ROUNDS_MIN: u32 = 2;
 const ROUNDS_MAX: u32 = 8;
 
-/// Where the objects go.
+/// The destination of the copied objects.
 pub(super) enum Target<'a> {
     Folder(Store),
     Repository(&'a mut Writer),
 }
 
-/// A backup without its manifest.
+/// The result of copying a store: everything needed to write the backup's manifest.
 pub(super) struct Copied {
     /// The records of the last round.
     pub(super) reply: pb::BackupReply,
-    /// Their number.
+    /// The number of records in `reply`.
     pub(super) count: usize,
     pub(super) objects: BTreeMap<String, Sum>,
     pub(super) buckets: Details,
-    /// What the records need, and the copy lacks.
+    /// Descriptions of the data that the records refer to but the copy lacks.
     pub(super) missing: Vec<String>,
 }
 
-/// Copies the store `from`, which must be opened without its `key`.
+/// Copies the store `source`, which must have been opened without its encryption `key`.
 pub(super) async fn copy(
     client: &ClusterClient,
     (from, key): (Store, Option<StoreKey>),
@@ -48,11 +49,13 @@ pub(super) async fn copy(
 ) -> Result<Copied> {
     let mut copy = Copy { from, key, to, objects: BTreeMap::new(), commands: BTreeSet::new() };
     let (mut reply, mut round) = (client.backup().await?, 1);
+
     let (count, missing) = loop {
         let records = coordinator::unpack_records(&reply.records).map_err(CliError::internal)?;
         copy.add_keys().await?;
         let missing = copy.add_needed(&records, has_store).await?;
         let is_whole = !has_store || (copy.add("").await? && round >= ROUNDS_MIN);
+
         if (is_whole && missing.is_empty()) || round == ROUNDS_MAX {
             if !is_whole {
                 eprintln!(
@@ -61,8 +64,10 @@ pub(super) async fn copy(
             }
             break (records.count_all(), missing);
         }
+
         (reply, round) = (client.backup().await?, round + 1);
     };
+
     copy.add_keys().await?;
     let root = copy.from.folder().filter(|_| has_store);
     let buckets =
@@ -70,18 +75,19 @@ pub(super) async fn copy(
     Ok(Copied { reply, count, objects: copy.objects, buckets, missing })
 }
 
-/// The objects that were copied so far.
+/// Copies objects, and tracks which ones have been copied so far.
 struct Copy<'a> {
     from: Store,
     key: Option<StoreKey>,
     to: Target<'a>,
     objects: BTreeMap<String, Sum>,
-    /// The commands that were alive in some round.
+    /// The command workloads that were live in any round.
     commands: BTreeSet<Name>,
 }
 
 impl Copy<'_> {
-    /// Copies objects, each with its version. `None`: it does not exist.
+    /// Copies the objects given as `(key, version)`. Returns each one's checksum, or `None` if it
+    /// does not exist.
     async fn copy(
         &mut self,
         listed: Vec<(String, Option<String>)>,
@@ -97,12 +103,13 @@ impl Copy<'_> {
                 sums.map(|(key, found)| (key, found.map(sum))).collect()
             }
         };
+
         self.objects
             .extend(copied.iter().filter_map(|(key, sum)| Some((key.clone(), sum.clone()?))));
         Ok(copied)
     }
 
-    /// The copy as the cluster would read it.
+    /// Opens the copy as the cluster would read it, with decryption.
     fn readable(&self) -> Store {
         let raw = match &self.to {
             Target::Folder(to) => to.clone(),
@@ -111,22 +118,25 @@ impl Copy<'_> {
         self.key.iter().fold(raw, Store::encrypted)
     }
 
-    /// Copies the new objects below a prefix. False if one was deleted before it could be read.
+    /// Copies the new objects under `prefix`. Returns `false` if one was deleted before it could be
+    /// read.
     async fn add(&mut self, prefix: &str) -> Result<bool> {
         let mut new = self.from.versions(prefix).await?;
         new.retain(|(key, _)| !self.objects.contains_key(key));
-        // Those that count are checked by name.
+        // Deleted checkpoints are tolerated here: `copy_referenced` checks the required ones by
+        // name.
         let copied = self.copy(new).await?;
         Ok(copied.iter().all(|(key, sum)| sum.is_some() || key.contains("/checkpoints/")))
     }
 
-    /// Copies the store's former keys, without which older objects cannot be read.
+    /// Copies the store's previous encryption keys, without which older objects cannot be read.
     async fn add_keys(&mut self) -> Result<()> {
         self.copy(vec![(KEYS.to_owned(), None)]).await.map(drop)
     }
 
-    /// Copies the trees of a command again, which are replaced in place, and then their content. False if they have changed
-    /// meanwhile, because content that they named may be gone then.
+    /// Copies a command's file trees, and then the content that they refer to. Trees are replaced
+    /// in place, so they are always copied again. Returns `false` if they changed during the copy,
+    /// because some of that content may then be gone.
     async fn add_files(&mut self, command: &Name) -> Result<bool> {
         let listed = self.from.list(&keys::files_trees(command)).await?;
         let trees: Vec<String> = listed.into_iter().map(|object| object.key).collect();
@@ -135,13 +145,15 @@ impl Copy<'_> {
         Ok(copy_all(&self.from, None, trees).await? == copied)
     }
 
-    /// Copies first what the records name and a running cluster soon deletes. Returns what is missing all the same.
+    /// Copies the objects that the records refer to and that a running cluster may soon delete.
+    /// Returns descriptions of those that are still missing.
     async fn add_needed(&mut self, records: &Records, has_store: bool) -> Result<Vec<String>> {
         let mut missing = Vec::new();
         for (key, found) in records.live(KIND_JOB, "").chain(records.live(KIND_COMMAND, "")) {
             let job: Workload<api::Spec> = serde_json::from_slice(&found.json).or_internal(key)?;
             let newest = job.status.checkpoint.filter(|_| !job.status.phase.is_terminal());
             let Some(newest) = newest.filter(|_| has_store) else { continue };
+
             self.add(&keys::checkpoints(&job.id)).await?;
             let (readable, generation) = (self.readable(), Some(newest.generation));
             let whole = checkpoint::find_complete(&readable, &job.id, generation).await?;
@@ -149,6 +161,7 @@ impl Copy<'_> {
                 missing.push(format!("the checkpoint of `{}` at step {}", job.id, newest.step.0));
             }
         }
+
         if has_store {
             self.commands
                 .extend(records.live(KIND_COMMAND, "").flat_map(|(key, _)| key.id.parse()));
@@ -158,6 +171,7 @@ impl Copy<'_> {
                 missing.push(format!("a consistent state of the files of `{command}`"));
             }
         }
+
         let head = records.head();
         if !head.segments.is_empty() {
             self.add(&history::records::folder(&head.folder)).await?;
@@ -170,6 +184,7 @@ impl Copy<'_> {
                 missing.push(format!("the archived records in `{key}`"));
             }
         }
+
         Ok(missing)
     }
 }

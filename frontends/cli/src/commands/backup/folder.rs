@@ -21,26 +21,26 @@ use crate::error::{CliError, Context, Result};
 pub(super) const RECORDS: &str = "records";
 pub(super) const MANIFEST: &str = "backup.json";
 pub(super) const OBJECTS: &str = "store";
-/// In a scheduled backup: the member `buckets` of the manifest.
+/// The file in which a scheduled backup keeps the manifest's `buckets` field.
 pub(super) const BUCKETS: &str = "buckets.json";
-/// Names the keys of the store, which can be renewed meanwhile.
+/// Lists the store's encryption keys, which can be rotated during a backup.
 pub(super) const KEYS: &str = "encryption.json";
 const FORMAT: u32 = 1;
-/// Objects that are copied or checked at the same time.
+/// The number of objects that are copied or verified concurrently.
 const AT_ONCE: usize = 8;
 
-/// What a backup has.
+/// Describes a backup's origin and contents.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) created_ms: u64,
-    /// Raft's term at that time.
+    /// The Raft term at the time of the backup.
     pub(super) term: u64,
-    /// Where the cluster ran.
+    /// The coordinator addresses of the original cluster.
     pub(super) coordinators: Vec<Address>,
     pub(super) store_uri: String,
     /// See [`store::signing::token_id`].
     pub(super) token_id: String,
-    /// False: `objects` are only the archived records.
+    /// If `false`, `objects` lists only the archived records.
     pub(super) has_store: bool,
     pub(super) records: Sum,
     pub(super) objects: BTreeMap<String, Sum>,
@@ -48,7 +48,7 @@ pub(super) struct Manifest {
 }
 
 impl Manifest {
-    /// The id of its backup, and the content of [`MANIFEST`].
+    /// Returns the backup's id and the content of [`MANIFEST_FILE`].
     pub(super) fn pack(&self) -> Result<(String, Vec<u8>)> {
         let content = serde_json::value::to_raw_value(self).or_internal(MANIFEST)?;
         let sha256 = Sum::of(content.get().as_bytes()).sha256;
@@ -77,7 +77,7 @@ impl Sum {
     }
 }
 
-/// A store whose objects are read and written as they are.
+/// Opens a store without encryption, so that objects are read and written exactly as stored.
 pub(super) fn open_raw(section: &StoreSection, uri: &str) -> Result<Store> {
     let section = StoreSection { encryption: EncryptionSection::default(), ..section.clone() };
     Ok(Store::open(&section, uri)?)
@@ -85,16 +85,16 @@ pub(super) fn open_raw(section: &StoreSection, uri: &str) -> Result<Store> {
 
 /// A backup in a folder or in S3.
 pub(super) struct Folder {
-    /// As the user has written it.
+    /// The location as the user typed it.
     pub(super) name: String,
     pub(super) top: Store,
     uri: String,
-    /// Its files, if it is a scheduled one.
+    /// The repository snapshot with the files of a scheduled backup.
     snapshot: Option<Snapshot>,
 }
 
 impl Folder {
-    /// The path of a backup that is a folder.
+    /// Returns the path that `name` refers to, or `None` for a remote URI.
     pub(super) fn path(name: &str) -> Option<&Path> {
         let plain = || (!name.contains("://")).then_some(name);
         name.strip_prefix("file://").or_else(plain).map(Path::new)
@@ -109,12 +109,12 @@ impl Folder {
         Ok(Self { name, top, uri, snapshot: None })
     }
 
-    /// One of the scheduled backups in this place.
+    /// Selects one of the scheduled backups at this location.
     pub(super) fn of_snapshot(self, snapshot: Snapshot) -> Self {
         Self { top: snapshot.store(""), snapshot: Some(snapshot), ..self }
     }
 
-    /// Its copy of the store, or a folder of that.
+    /// Opens `folder` in the backup's copy of the store, or the whole copy if `folder` is empty.
     pub(super) fn objects(&self, section: &StoreSection, folder: &str) -> Result<Store> {
         let folder = format!("{OBJECTS}/{folder}");
         let folder = folder.trim_end_matches('/');
@@ -124,11 +124,12 @@ impl Folder {
         }
     }
 
-    /// Its id and what it has.
+    /// Reads and verifies the manifest. Returns it with the backup's id.
     pub(super) async fn read(&self) -> Result<(String, Manifest)> {
         let json = self.get(MANIFEST).await?;
         let unreadable = |error| self.damaged(&format!("`{MANIFEST}` cannot be read ({error})"));
         let envelope: Envelope = serde_json::from_slice(&json).map_err(unreadable)?;
+
         if envelope.format != FORMAT {
             return Err(CliError::usage(format!(
                 "backup `{}` has format {}, expected {FORMAT}: run the release of `cluster` that wrote it",
@@ -138,6 +139,7 @@ impl Folder {
         if Sum::of(envelope.content.get().as_bytes()).sha256 != envelope.sha256 {
             return Err(self.damaged(&format!("`{MANIFEST}` has a wrong checksum")));
         }
+
         let mut manifest: Manifest =
             serde_json::from_str(envelope.content.get()).map_err(unreadable)?;
         if let Some(snapshot) = &self.snapshot {
@@ -147,6 +149,7 @@ impl Folder {
             manifest.buckets =
                 serde_json::from_slice(&self.get(BUCKETS).await?).map_err(unreadable)?;
         }
+
         Ok((envelope.id(), manifest))
     }
 
@@ -157,7 +160,7 @@ impl Folder {
         }
     }
 
-    /// Returns an error unless an object is as the manifest says.
+    /// Fails unless an object's size and checksum match the manifest.
     pub(super) fn compare(&self, key: &str, found: Option<&Sum>, expected: &Sum) -> Result<()> {
         Err(self.damaged(&match found {
             Some(found) if found == expected => return Ok(()),
@@ -182,7 +185,8 @@ impl Envelope {
     }
 }
 
-/// Reads objects, and writes them to `to` if there is one. `None`: the object does not exist.
+/// Reads objects, and writes them to `destination` if there is one. Returns each object's checksum,
+/// or `None` if it does not exist.
 pub(super) async fn copy_all(
     from: &Store,
     to: Option<&Store>,
@@ -196,7 +200,7 @@ pub(super) async fn copy_all(
             let (from, to) = (from.clone(), to.cloned());
             running.spawn(async move {
                 let mut copied = copy(&from, to.as_ref(), &key).await;
-                // It may have been replaced while it was read.
+                // Retry, because the object may have been replaced while it was read.
                 for _ in 0..2 {
                     if copied.as_ref().is_err_and(|error| !error.is_not_found()) {
                         copied = copy(&from, to.as_ref(), &key).await;
@@ -205,12 +209,14 @@ pub(super) async fn copy_all(
                 (key, copied)
             });
         }
+
         let Some(ended) = running.join_next().await else { return Ok(done) };
         match ended.or_internal("cannot copy an object")? {
             (key, Err(error)) if error.is_not_found() => done.insert(key, None),
             (key, Ok(sum)) => done.insert(key, Some(sum)),
             (_, Err(error)) => {
-                // Otherwise the others take the end of the process for a failure of the store, and warn.
+                // Otherwise the other tasks would mistake the process exit for a store failure, and
+                // warn.
                 running.shutdown().await;
                 return Err(error.into());
             }
@@ -221,6 +227,7 @@ pub(super) async fn copy_all(
 async fn copy(from: &Store, to: Option<&Store>, key: &str) -> Result<Sum, StoreError> {
     let (opened, mut hash) = (from.open_object(key).await?, Sha256::new());
     let (bytes, parts) = (opened.bytes, opened.read(0..opened.bytes));
+
     {
         let mut parts = parts.map(|part| part.inspect(|part| hash.update(part)));
         match to {
@@ -228,5 +235,6 @@ async fn copy(from: &Store, to: Option<&Store>, key: &str) -> Result<Sum, StoreE
             None => while parts.try_next().await?.is_some() {},
         }
     }
+
     Ok(Sum { bytes, sha256: api::hex(hash.finalize()) })
 }

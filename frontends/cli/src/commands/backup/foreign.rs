@@ -1,4 +1,8 @@
-//! A backup has the whole store, with the objects of other clusters. A restore must neither revive these nor mix them with its own.
+//! Keeps a restore away from the objects of other clusters.
+//!
+//! Several clusters can share a store, each identified by a marker under `clusters/`. A backup
+//! contains the whole store, but a restore must neither revive the other clusters' objects nor mix
+//! them with its own.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +16,8 @@ use store::{Store, keys};
 use super::folder::Manifest;
 use crate::error::{CliError, Result};
 
-/// The keys that a restore leaves out. `backup` has the objects of the manifest, and `present` lists the target store.
+/// Returns the keys that a restore must skip. `backup` holds the manifest's objects, and
+/// `existing_keys` lists the target store.
 pub(super) async fn keys_to_skip(
     backup: &Store,
     manifest: &Manifest,
@@ -21,7 +26,7 @@ pub(super) async fn keys_to_skip(
 ) -> Result<Vec<String>> {
     let Some(base) = Base::of(records) else { return Ok(Vec::new()) };
     if !present.contains(&base.mark_key()) {
-        // The store is new to this cluster, and becomes a whole copy.
+        // This cluster has never used the target store, so everything is restored.
         return check_no_overlap(manifest, present).map(|()| Vec::new());
     }
 
@@ -33,11 +38,13 @@ pub(super) async fn keys_to_skip(
     if other_marks.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut foreign_folders = Vec::new();
     for mark in &other_marks {
         foreign_folders.extend([format!("clusters/{mark}"), keys::images(mark)]);
         foreign_folders.extend(Heartbeat::read(backup, mark).await?.unwrap_or_default().folders);
     }
+
     let mut foreign_ids = BTreeSet::new();
     for id in names_below("owners/jobs/") {
         if ownership::id_owner(backup, id).await?.is_some_and(|owner| owner != base.mark) {

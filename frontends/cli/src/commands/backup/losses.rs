@@ -1,4 +1,5 @@
-//! Notices that a store has lost files since the last whole backup. Its backups must not replace those that have them.
+//! Detects that a store has lost files since the last complete backup. Backups of such a store must
+//! not replace the older backups that still have these files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +13,14 @@ use store::repository::{Heads, Repository};
 use super::folder::{OBJECTS, Sum};
 use crate::error::Result;
 
-/// What the last whole backup had.
+/// A summary of the last complete backup.
 pub(super) struct Former {
     number: u64,
     created_ms: u64,
-    /// The key of the cluster's mark. An encrypted object may have a suffix.
+    /// The key of the marker object that identifies the cluster. If encrypted, the object may have
+    /// a suffix.
     mark: String,
-    /// The checksum of the mark. A leader that finds none writes another one.
+    /// The marker's checksums. A leader that finds no marker writes a different one.
     sums: BTreeSet<String>,
     /// The ids of the workloads with files.
     runs: BTreeSet<String>,
@@ -29,7 +31,8 @@ fn run_of(key: &str) -> Option<&str> {
 }
 
 impl Former {
-    /// `None`: there is nothing to compare with.
+    /// Reads the newest complete, uncorrupted backup. Returns `None` if there is nothing to compare
+    /// with.
     pub(super) async fn read(
         repository: &Repository,
         heads: &Heads,
@@ -41,21 +44,32 @@ impl Former {
                 Err(StoreError::Corrupt { .. }) => continue,
                 found => found?.sums(OBJECTS),
             };
-            let runs = files.iter().filter_map(|it| Some(run_of(&it.0)?.to_owned())).collect();
-            let sums =
-                files.into_iter().filter(|it| it.0.starts_with(&mark)).map(|it| it.2).collect();
-            let (number, created_ms) = (head.number, head.created_ms);
-            return Ok(Some(Self { number, created_ms, mark, sums, runs }));
+
+            let workload_ids =
+                files.iter().filter_map(|(key, _, _)| Some(run_of(key)?.to_owned())).collect();
+            let marker_checksums = files
+                .into_iter()
+                .filter(|(key, _, _)| key.starts_with(&mark))
+                .map(|(_, _, sha256)| sha256)
+                .collect();
+            return Ok(Some(Self {
+                number: head.number,
+                created_ms: head.created_ms,
+                mark,
+                sums: marker_checksums,
+                runs: workload_ids,
+            }));
         }
         Ok(None)
     }
 
-    /// Whether it had more than the records.
+    /// Returns whether the backup included the store, and not just the records.
     pub(super) fn has_store(&self) -> bool {
         !self.sums.is_empty()
     }
 
-    /// What a copy of the store lacks, although nobody has deleted it through the cluster.
+    /// Describes data that `copied` lacks even though nobody deleted it through the cluster.
+    /// Returns `None` if nothing was lost.
     pub(super) async fn lost(
         &self,
         client: &ClusterClient,
@@ -69,11 +83,13 @@ impl Former {
                  restore it; to go on with what it has now, give the schedule a new place)"
             )));
         }
+
         let present = BTreeSet::from_iter(copy.keys().filter_map(|key| run_of(key)));
         for id in self.runs.iter().filter(|id| !present.contains(id.as_str())) {
             for kind in [KIND_JOB, KIND_COMMAND] {
                 let record = match client.get::<AnyRecord>(kind, id).await {
-                    // The others are about records with this name, not this id.
+                    // `Invalid` and `Conflict` concern records that have `id` as their name, not
+                    // their id.
                     Err(
                         ClientError::NotFound(_)
                         | ClientError::Invalid(_)
@@ -81,7 +97,8 @@ impl Former {
                     ) => continue,
                     found => found?.1,
                 };
-                // A later one can have the id of one that was deleted.
+
+                // A newer workload can reuse the id of a deleted one.
                 let ended = record.status["ended_ms"].as_u64();
                 if record.id == *id && ended.is_some_and(|ms| ms < self.created_ms) {
                     return Ok(Some(format!(
@@ -91,6 +108,7 @@ impl Former {
                 }
             }
         }
+
         Ok(None)
     }
 }

@@ -1,4 +1,4 @@
-//! What a restore to another store does with the files of the projects.
+//! Relocates the projects' files when a backup is restored to a different kind of store.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use store::objects::Objects;
 use super::folder::{Folder, KEYS, Manifest, copy_all, open_raw};
 use crate::error::{Context, Result};
 
-/// Between a folder and a bucket, the files of the projects get other keys. Copies those that are not `present`, and returns
-/// the former keys of all.
+/// Project files have different keys in a file system store and in an S3 bucket. Copies those that
+/// are not in `existing_keys` to their new keys, and returns the old keys of all of them.
 pub(super) async fn copy_files(
     section: &StoreSection,
     moved: &Move,
@@ -24,6 +24,7 @@ pub(super) async fn copy_files(
         return Ok(Vec::new());
     }
     warn_of_buckets(moved, manifest);
+
     let start = format!("{former}/");
     let all =
         Vec::from_iter(manifest.objects.keys().filter(|key| key.starts_with(&start)).cloned());
@@ -32,12 +33,14 @@ pub(super) async fn copy_files(
     if missing.is_empty() {
         return Ok(all);
     }
+
     let from = folder.objects(section, former)?;
     let to = open_raw(section, &format!("{}/{new}", moved.to))?;
     if moved.from.starts_with("file://") && manifest.objects.contains_key(KEYS) {
         decrypt(section, folder, &to, missing).await?;
         return Ok(all);
     }
+
     for (name, found) in copy_all(&from, Some(&to), missing).await? {
         let key = format!("{start}{name}");
         folder.compare(&format!("store/{key}"), found.as_ref(), &manifest.objects[&key])?;
@@ -45,7 +48,8 @@ pub(super) async fn copy_files(
     Ok(all)
 }
 
-/// A folder encrypts the files of the projects, and a server has them plain. Each passes through a temporary store.
+/// A file system store encrypts project files, but an S3 server holds them as plaintext. Decrypts
+/// each file by passing it through a temporary store.
 async fn decrypt(
     section: &StoreSection,
     folder: &Folder,
@@ -56,6 +60,7 @@ async fn decrypt(
     let uri = format!("file://{}", temporary.path().display());
     let (backup, between) = (folder.objects(section, "")?, open_raw(section, &uri)?);
     copy_all(&backup, Some(&between), vec![KEYS.to_owned()]).await?;
+
     let files = files_key(&uri);
     let objects = Objects::of(&StoreSection { uri, ..section.clone() });
     for name in names {
@@ -68,11 +73,13 @@ async fn decrypt(
     Ok(())
 }
 
-/// The other buckets of a folder are part of its store, and those of a server are not.
+/// Warns about buckets other than `cohort`, which are part of a file system store but not of an S3
+/// store.
 fn warn_of_buckets(moved: &Move, manifest: &Manifest) {
     let of_key = |key: &String| Some(key.strip_prefix("buckets/")?.split_once('/')?.0.to_owned());
     let mut buckets = BTreeSet::from_iter(manifest.objects.keys().filter_map(of_key));
     buckets.retain(|name| name != "cohort" && !name.starts_with('.'));
+
     for name in buckets.iter().filter(|_| moved.from.starts_with("file://")) {
         eprintln!(
             "warning: the bucket `{name}` was a folder of the former store, and s3://{name} now means one on the S3 server: \

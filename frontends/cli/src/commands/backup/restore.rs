@@ -1,4 +1,5 @@
-//! `cluster restore`: makes a new cluster from a backup. It writes nothing unless the whole backup is intact.
+//! `cluster restore` creates a new cluster from a backup. Nothing is written until the whole backup
+//! has been verified.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,18 +33,18 @@ use crate::context::{DIR_DEFAULT, load_config};
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// Longest wait for a former coordinator to accept a connection.
+/// How long to wait for a coordinator of the original cluster to accept a connection.
 const CONNECT_WAIT: Duration = Duration::from_secs(2);
 
-/// `cluster restore`.
+/// Arguments of `cluster restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The folder or the address in S3 that `cluster backup` or a backup schedule has written.
+    /// The folder or S3 URI that `cluster backup` or a backup schedule has written to.
     pub backup: String,
-    /// The file with the key of scheduled backups.
+    /// The file with the encryption key of scheduled backups.
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Which of the scheduled backups [default: the newest whole one; with --check, the newest].
+    /// The scheduled backup to use [default: the newest whole one; with --check, the newest].
     #[arg(long, requires = "key_file")]
     pub number: Option<u64>,
     /// Only list the scheduled backups.
@@ -55,7 +56,8 @@ pub struct Restore {
     /// Id of this coordinator [default: coordinator.node in cluster.toml].
     #[arg(long, conflicts_with = "check")]
     pub node: Option<u64>,
-    /// A store that the cluster had left under an earlier release. Addresses in it move, too.
+    /// A store that the cluster moved away from under an earlier release. URIs in that store are
+    /// rewritten too.
     #[arg(long, value_name = "URI", conflicts_with = "check")]
     pub former_store: Option<String>,
 }
@@ -77,6 +79,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         );
         return Err(CliError::new(ExitClass::NotFound, text));
     }
+
     let (node, dir) = (config.coordinator.node, &config.cluster.dir);
     let own = dir.join(format!("raft/{node}"));
     if !args.check && !args.list && own.exists() {
@@ -85,6 +88,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
             "restore to an empty folder, or stop the coordinator and move this one away",
         ));
     }
+
     let mut folder = Folder::open(&config.store, &args.backup)?;
     let (mut missing, mut document) = (Vec::new(), json!({}));
     if let Some(repository) = open_repository(&folder, args).await? {
@@ -98,6 +102,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         folder = folder.of_snapshot(repository.snapshot(&head).await?);
         missing = head.missing;
     }
+
     let (id, manifest) = folder.read().await?;
     let packed = folder.get(RECORDS).await?;
     folder.compare(RECORDS, Some(&Sum::of(&packed)), &manifest.records)?;
@@ -110,6 +115,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     (document["objects"], document["bytes"]) =
         (json!(manifest.objects.len()), json!(super::size(&manifest)));
     document["has_store"] = json!(manifest.has_store);
+
     if args.check && !missing.is_empty() {
         let text = format!("backup {id} lacks {}", missing.join(", "));
         let hint = "the rest can be restored; --list shows the backups that are whole";
@@ -119,6 +125,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         output::result(global, &document, &format!("backup {id} is intact"));
         return Ok(());
     }
+
     check_former(&config, &manifest, &id).await?;
     make_private_folder(dir)?;
     let store = open_raw(&config.store, &config.store_uri())?;
@@ -129,10 +136,12 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
             manifest.store_uri
         );
     }
+
     let moved = Move::between(&manifest.store_uri, &config.store_uri());
     let mut skipped = present.clone();
     skipped.extend(foreign::keys_to_skip(&objects, &manifest, &records, &present).await?);
-    // A leader may have marked the emptied store anew, and then no later backup would count as whole.
+    // Always restore the marker that identifies the cluster. A leader may have written a new one to
+    // the emptied store, and then no later backup would count as complete.
     if let Some(mark) = Base::of(&records).map(|base| base.mark_key()) {
         skipped.retain(|key| !key.starts_with(&mark));
     }
@@ -140,11 +149,13 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         skipped
             .extend(moving::copy_files(&config.store, moved, &folder, &manifest, &present).await?);
     }
+
     copy(&folder, &manifest, &objects, Some(&store), &skipped).await?;
     if let Some(root) = store.folder() {
         manifest.buckets.restore(root, &present)?;
     }
-    // The records may still name a store that the cluster had left before the backup.
+
+    // The records may still refer to a store that the cluster moved away from before the backup.
     let (uri, mut moves) = (config.store_uri(), Vec::from_iter(moved));
     for former in Base::of(&records).map(|base| base.uri).iter().chain(&args.former_store) {
         let earlier = Move::between(former, &uri).filter(|it| !moves.contains(it));
@@ -154,10 +165,12 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         coordinator::rewrite_objects(moved, &records, &store, || Store::open(&config.store, &uri))
             .await?;
     }
+
     let place = place_to_close(&config, &records, &args.backup)?;
     for warning in moved::restore(&mut records, &uri, &moves, place.as_deref()) {
         eprintln!("warning: {warning}");
     }
+
     let ruled = coordinator_core::cleanup::rules(&records);
     if !backup::stop_all(&records).is_empty() {
         eprintln!(
@@ -165,6 +178,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
              continues them"
         );
     }
+
     let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
     Coordinator::restore(&config, records, manifest.term, &origin, &manifest.token_id)?;
     for project in ruled.keys() {
@@ -189,6 +203,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
             ))
         );
     }
+
     document["has_token"] = json!(has_token);
     document["node"] = json!(node);
     let text = format!(
@@ -199,7 +214,8 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     Ok(())
 }
 
-/// `None`: the place has one backup of `cluster backup`.
+/// Opens the repository of scheduled backups. Returns `None` if the location holds a single backup
+/// from `cluster backup`.
 async fn open_repository(folder: &Folder, args: &Restore) -> Result<Option<Repository>> {
     let place = &args.backup;
     match (Repository::is_at(&folder.top).await?, &args.key_file) {
@@ -218,7 +234,7 @@ async fn open_repository(folder: &Folder, args: &Restore) -> Result<Option<Repos
     }
 }
 
-/// The file on this host that has the token with this id.
+/// Returns the file on this host that contains the token with this id.
 fn find_token(token_file: &Path, id: &str) -> Option<PathBuf> {
     let files = [token_file.to_owned(), coordinator::former_token_file(token_file, id)];
     files.into_iter().find(|file| read_token(file).is_ok_and(|token| token_id(&token) == id))
@@ -241,6 +257,7 @@ async fn list(global: &Global, repository: &Repository, token_file: &Path) -> Re
         let found = token_id.as_ref().and_then(|id| find_token(token_file, id));
         Listed { kept, token_id, token_file: found.map(|it| it.display().to_string()) }
     }));
+
     let row = |Listed { kept, token_id, token_file }: &Listed| {
         let time =
             jiff::Timestamp::from_second((kept.created_ms / 1_000) as i64).unwrap_or_default();
@@ -252,12 +269,13 @@ async fn list(global: &Global, repository: &Repository, token_file: &Path) -> Re
         let [id, file] = [token_id, token_file].map(|it| it.as_deref().unwrap_or("-").to_owned());
         vec![kept.number.to_string(), time, size, state.to_owned(), id, file]
     };
+
     let header = ["number", "time", "size", "state", "token", "token file"];
     output::list(global, &all, &header, row, "no backups");
     Ok(())
 }
 
-/// The scheduled backup that the user means, and the numbers of the newer ones that were passed over.
+/// Returns the scheduled backup to restore, and the numbers of the newer backups that were skipped.
 async fn choose(
     global: &Global,
     repository: &Repository,
@@ -266,12 +284,14 @@ async fn choose(
 ) -> Result<(Head, Vec<u64>)> {
     let (heads, place) = (repository.heads().await?, &args.backup);
     let all = super::task::kept(&heads);
-    // A check must not hide that the newest one has failed.
+
+    // --check takes the newest backup even if it is broken, so that the failure is not hidden.
     let number = args.number.or(heads.newest().filter(|_| args.check));
     if let Some(error) = number.and_then(|it| heads.damaged.get(&it)) {
         return Err(CliError::from(error.clone())
             .with_hint("--list shows the other backups, and --check --number N tests one"));
     }
+
     let is_meant = |it: &Head| number.map_or(it.missing.is_empty(), |number| it.number == number);
     let Some(head) = heads.readable.into_iter().rfind(is_meant) else {
         if number.is_none() && !all.is_empty() {
@@ -284,19 +304,22 @@ async fn choose(
         let text = format!("`{place}` has no backup{which}: --list shows those that it has");
         return Err(CliError::new(ExitClass::NotFound, text));
     };
-    // The former cluster may make another one meanwhile.
+
+    // The original cluster could make another backup between the restores of two coordinators.
     if number.is_none() && config.coordinator.members.len() > 1 {
         return Err(CliError::usage(format!(
             "all coordinators must restore the same backup: add --number {} for the newest whole one",
             head.number
         )));
     }
+
     let skipped =
         Vec::from_iter(all.iter().filter(|it| number.is_none() && it.number > head.number));
     for newer in &skipped {
         let state = if newer.damage.is_some() { "damaged" } else { "incomplete" };
         eprintln!("warning: skipping the newer backup {}, which is {state}", newer.number);
     }
+
     if !global.json {
         eprintln!(
             "reading number {}, which was made {}",
@@ -310,10 +333,12 @@ async fn choose(
             head.missing.join(", ")
         );
     }
+
     Ok((head, skipped.iter().map(|it| it.number).collect()))
 }
 
-/// The place of the backup, unless the records have it already. Earlier releases did not note it, and it may be a copy.
+/// Returns the backup's URI if it still has to be closed to project members. The records may not
+/// list it, because earlier releases did not record it or because this backup is a copy.
 fn place_to_close(
     config: &ClusterConfig,
     records: &Records,
@@ -325,6 +350,7 @@ fn place_to_close(
     if closed == known {
         return Ok(None);
     }
+
     // All coordinators must restore the same bytes, and each host may have the folder at another path.
     if Folder::path(backup).is_none() || config.coordinator.members.len() <= 1 {
         return Ok(Some(place));
@@ -337,7 +363,8 @@ fn place_to_close(
     Ok(None)
 }
 
-/// The settings of the coordinator, and how it is started. With --dir or without --config, it is that of `cluster up`.
+/// Returns the configuration of the coordinator to restore, and instructions for starting it. With
+/// --dir, or without --config, this is the coordinator of `cluster up`.
 fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, String)> {
     let mut config = load_config(global)?;
     let mut start = match config.coordinator.members.len() {
@@ -345,10 +372,12 @@ fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, String)> {
         _ => "restore it for the other coordinators, too, and then start all of them",
     }
     .to_owned();
+
     if global.dir.is_some() || global.config.is_none() {
         let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
         config.cluster.token_file = dir.join("token");
         (config.cluster.dir, config.coordinator) = (dir, CoordinatorSection::default());
+
         let mut line = "cluster up".to_owned();
         for (flag, path) in [("--config", &global.config), ("--dir", &global.dir)] {
             if let Some(path) = path.as_ref().map(|it| it.to_string_lossy()) {
@@ -357,6 +386,7 @@ fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, String)> {
         }
         start = format!("start it with `{line}`");
     }
+
     config.coordinator.node = args.node.map_or(config.coordinator.node, NodeId);
     config.coordinator.join = false;
     config.coordinator.validate()?;
@@ -364,7 +394,8 @@ fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, String)> {
     Ok((config, start))
 }
 
-/// Reads the objects that are not `present`, compares them with the manifest, and writes them to `to` if there is one.
+/// Reads all objects except `skipped_keys`, verifies them against the manifest, and writes them to
+/// `destination` if there is one.
 async fn copy(
     folder: &Folder,
     manifest: &Manifest,
@@ -379,11 +410,13 @@ async fn copy(
     Ok(())
 }
 
-/// A restored cluster owns the objects of the former one, so each would delete what the other needs.
+/// Fails if the original cluster still runs on the target store. Both clusters would own the same
+/// objects, so each would delete data that the other needs.
 async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> Result<()> {
     if config.store_uri() != manifest.store_uri {
         return Ok(());
     }
+
     let token = read_token(&config.cluster.token_file).ok();
     // Without certificates, the token must not leave this host.
     let mut former = manifest.coordinators.clone();
@@ -393,6 +426,7 @@ async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> 
         Some(client) => Some(client.status().await),
         None => None,
     };
+
     let (store, hint) = (
         &manifest.store_uri,
         "stop all of its coordinators, or give the new cluster another store.uri",
@@ -401,13 +435,14 @@ async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> 
         Some(Ok(status)) if status.origin == id => return Ok(()),
         Some(Ok(_)) => format!("the former cluster still runs with the store `{store}`"),
         Some(Err(ClientError::NoMajority(_) | ClientError::Unavailable(_))) => return Ok(()),
-        // It cannot be asked with another token or other certificates, such as those of `cluster up`.
+        // The status is not available with a different token or certificates, such as those of
+        // `cluster up`. Probe the ports instead.
         _ => {
             let Some(address) = listening(&manifest.coordinators).await else { return Ok(()) };
             let text = format!(
                 "the former cluster may still run with the store `{store}`, because {address} is in use"
             );
-            // Elsewhere, another program may have the address for good.
+            // On a remote host, another program may have taken over the address permanently.
             if !is_loopback(address) {
                 eprintln!("warning: {text}: {hint}");
                 return Ok(());
@@ -422,7 +457,7 @@ fn is_loopback(address: &Address) -> bool {
     address.ip().is_some_and(|ip| ip.is_loopback())
 }
 
-/// The first address that accepts a connection.
+/// Returns the first address that accepts a connection.
 async fn listening(addresses: &[Address]) -> Option<&Address> {
     for address in addresses {
         let connected = tokio::time::timeout(CONNECT_WAIT, TcpStream::connect(address.to_string()));

@@ -1,4 +1,4 @@
-//! `cluster backup-schedule`: has the cluster make its own backups.
+//! `cluster backup-schedule` configures the backups that a cluster makes automatically.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,17 +21,17 @@ use crate::context::connect;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// The name of a schedule that is given none.
 const NAME: &str = "nightly";
 
-/// `cluster backup-schedule …`.
+/// Subcommands of `cluster backup-schedule`.
 #[derive(Debug, Subcommand)]
 pub enum Schedule {
-    /// Create or change a schedule of encrypted, incremental backups, and make one.
+    /// Create or change a schedule of encrypted, incremental backups, and make a backup now.
     ///
-    /// A change keeps the options that it does not name. It deletes no backup, but says which ones the next backup deletes.
+    /// Options that you omit keep their values. A change deletes no backups, but lists those that
+    /// the next backup will delete.
     Set(Set),
-    /// Make a backup now. This also continues a schedule that was stopped.
+    /// Make a backup now. This also resumes a stopped schedule.
     Run {
         /// The schedule.
         #[arg(default_value = NAME)]
@@ -42,7 +42,7 @@ pub enum Schedule {
     },
 }
 
-/// `cluster backup-schedule set`.
+/// Arguments of `cluster backup-schedule set`.
 #[derive(Debug, Args)]
 pub struct Set {
     /// A folder that all coordinators share, or s3://BUCKET/PREFIX. It must be empty at first.
@@ -53,25 +53,25 @@ pub struct Set {
     /// The name of the schedule. A cluster can have several.
     #[arg(long, default_value = NAME)]
     name: Name,
-    /// The times, as in a crontab [at first: "0 3 * * *"].
+    /// When to back up, as a cron expression [initially: "0 3 * * *"].
     #[arg(long, value_name = "EXPRESSION")]
     cron: Option<String>,
-    /// Or the time between two backups, such as 6h.
+    /// The time between two backups, such as 6h. An alternative to --cron.
     #[arg(long, value_name = "TIME", conflicts_with = "cron")]
     every: Option<Span>,
-    /// The time zone of the times, and of the days that are kept [at first: UTC].
+    /// The time zone for --cron and the --keep options [initially: UTC].
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Keep so many of the newest backups [at first: 3].
+    /// Keep the newest N backups [initially: 3].
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
-    /// Also keep the newest backup of so many days [at first: 7].
+    /// Also keep each day's newest backup, for N days [initially: 7].
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
-    /// Also keep the newest backup of so many weeks [at first: 4].
+    /// Also keep each week's newest backup, for N weeks [initially: 4].
     #[arg(long, value_name = "N")]
     keep_weekly: Option<u32>,
-    /// Also keep the newest backup of so many months [at first: 6].
+    /// Also keep each month's newest backup, for N months [initially: 6].
     #[arg(long, value_name = "N")]
     keep_monthly: Option<u32>,
     /// Copy only the records, as `cluster backup --without-store` does.
@@ -83,7 +83,7 @@ pub struct Set {
 }
 
 impl Set {
-    /// Returns the schedule, and the backups that its place is known to have.
+    /// Creates or updates the schedule. Returns it with the backups known to exist at its location.
     async fn apply(self, client: &ClusterClient) -> Result<(RecordOf<BackupSchedule>, Vec<Kept>)> {
         let former = match client.record::<BackupSchedule>(self.name.as_str()).await {
             Err(ClientError::NotFound(_)) => None,
@@ -95,6 +95,7 @@ impl Set {
                 self.name
             )));
         }
+
         let first = || BackupSpec {
             place: String::new(),
             key: String::new(),
@@ -112,12 +113,14 @@ impl Set {
             };
             place.trim_end_matches('/').clone_into(&mut spec.place);
         }
+
         if let Some(file) = &self.key_file {
             let hint = |error: StoreError| {
                 CliError::from(error).with_hint("`openssl rand -hex 32` makes a new one")
             };
             spec.key = client.seal(KEY_NAME, &read_key(file).map_err(hint)?).await?;
         }
+
         if self.cron.is_some() || self.every.is_some() {
             (spec.cron, spec.every) = (self.cron, self.every);
         }
@@ -129,6 +132,7 @@ impl Set {
             weekly: self.keep_weekly.unwrap_or(spec.keep.weekly),
             monthly: self.keep_monthly.unwrap_or(spec.keep.monthly),
         };
+
         let expected =
             former.as_ref().map_or(Expected::Absent, |it| Expected::Revision(it.revision));
         let applied = client.apply::<BackupSchedule>(self.name, &spec, BTreeMap::new(), expected);
@@ -137,7 +141,8 @@ impl Set {
     }
 }
 
-/// Warns of those of `all` that are gone after backups at the `coming` times. Returns their numbers.
+/// Warns about the `backups` that will be deleted once backups have run at the `upcoming_times`.
+/// Returns their numbers.
 fn warn_of_deletions(spec: &BackupSpec, all: &[Kept], coming: &[u64]) -> Vec<u64> {
     let doomed = spec.doomed(all, coming);
     if let (Ok(times), Some(next), false) = (spec.times(), coming.last(), doomed.is_empty()) {
@@ -149,13 +154,14 @@ fn warn_of_deletions(spec: &BackupSpec, all: &[Kept], coming: &[u64]) -> Vec<u64
             .iter()
             .for_each(|it| eprintln!("  backup {} of {}", it.number, times.show(it.created_ms)));
     }
+
     doomed.iter().map(|it| it.number).collect()
 }
 
-/// Runs a subcommand.
+/// Runs a `cluster backup-schedule` subcommand.
 pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
     let client = connect(global).await?.in_project("");
-    // `known` is `None` unless this may be a change.
+    // `known_backups` is `Some` only if the schedule may have changed.
     let (asked, known, is_detached) = match command {
         Schedule::Run { name, detach } => {
             (client.update::<BackupSchedule, CliError>(&name, |_| Ok(())).await?, None, detach)
@@ -167,23 +173,27 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
             (asked, known, is_detached)
         }
     };
+
     let RecordOf::<BackupSchedule> { id, revision, spec, .. } = asked;
     let mut document = json!({ "name": id, "place": spec.place });
-    // Before the wait, which can be long.
+    // Warn before waiting for the backup, which can take a long time.
     if let Some(known) = known.as_ref().filter(|it| !it.is_empty()) {
         let now = api::now_ms();
         let next = spec.times().ok().and_then(|it| it.after(now)).unwrap_or(now);
         document["next_deletes"] = json!(warn_of_deletions(&spec, known, &[now, next]));
     }
+
     let begun = format!("making a backup in `{}`", output::cell(&spec.place));
     if is_detached {
         let text = format!("{begun}; `cluster backup-schedule list` says how it goes");
         output::result(global, &document, &text);
         return Ok(());
     }
+
     if !global.json {
         eprintln!("{begun}; it goes on if you interrupt this command");
     }
+
     let has_ended = |it: &RecordOf<BackupSchedule>| {
         it.status.answered >= revision || it.desired != Desired::Running
     };
@@ -192,6 +202,7 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
         let text = format!("backup schedule `{id}` was stopped or deleted meanwhile");
         return Err(CliError::new(ExitClass::Conflict, text));
     };
+
     if known.is_some_and(|it| it.is_empty()) {
         let next = Vec::from_iter(status.next_ms);
         document["next_deletes"] = json!(warn_of_deletions(&spec, &status.kept, &next));
@@ -199,6 +210,7 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
     if let Some((found, advice)) = status.damage() {
         eprintln!("warning: {}; {advice}", output::cell(&found));
     }
+
     let Some(made) = status.newest().filter(|_| status.failure.is_none()) else {
         let hint = format!(
             "the schedule stays, and tries again; `cluster backup-schedule run {id}` does so at once"
@@ -206,6 +218,7 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
         let why = status.failure.as_deref().unwrap_or_default();
         return Err(CliError::new(ExitClass::Unavailable, output::cell(why)).with_hint(hint));
     };
+
     let next = status.next_ms.zip(spec.times().ok()).map(|(next, times)| times.show(next));
     let text = format!(
         "backup {} has {}, and wrote {}; {} kept, and the next is at {}",
@@ -219,6 +232,7 @@ pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
     let text = format!(
         "{text}\nits rules: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
     );
+
     (document["number"], document["bytes"]) = (json!(made.number), json!(made.bytes));
     (document["written"], document["kept"]) = (json!(status.written), json!(status.kept.len()));
     output::result(global, &document, &text);

@@ -1,4 +1,5 @@
-//! The leader's task that makes a scheduled backup, and deletes those that the schedule does not keep.
+//! The Raft leader's task that makes a scheduled backup, and then deletes the backups that the
+//! retention rules no longer keep.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ use super::{is_empty, open_place};
 use crate::commands::team;
 use crate::error::{CliError, Context, Result};
 
-/// The handler of [`BACK_UP`](coordinator_core::kinds::backup::BACK_UP). The schedule repeats it, and shows the error meanwhile.
+/// Handles the [`BACK_UP`](coordinator_core::kinds::backup::BACK_UP) task. After a failure, the
+/// schedule shows the error and retries the task.
 pub async fn back_up(
     (options, client): (ApiOptions, ClusterClient),
     id: String,
@@ -35,12 +37,14 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
     let (spec, section) = (&schedule.spec, &options.store);
     let from = open_raw(section, &section.uri)?;
     let repository = open(options, &from, &schedule).await?;
+
     let records = client.backup().await?.records;
     let records = coordinator::unpack_records(&records).map_err(CliError::internal)?;
     let base = Base::of(&records);
     let cluster = base.as_ref().map(|base| base.mark.clone()).unwrap_or_default();
     let mut heads = repository.heads().await?;
     check(&schedule, &heads, &cluster)?;
+
     let former = Former::read(&repository, &heads, base.as_ref()).await?;
     if spec.without_store && former.as_ref().is_some_and(Former::has_store) {
         let text = format!(
@@ -50,7 +54,9 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
         );
         return Err(CliError::new(ExitClass::Conflict, text));
     }
-    // Only if it is open, because each change is in the audit log.
+
+    // Close the location to project members only if it is still open, because every change is
+    // written to the audit log.
     let (uri, closed) = (team::address_of(&spec.place)?, places::all(&records));
     let mut needed = closed.clone();
     places::close(&mut needed, &uri);
@@ -64,6 +70,7 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
     if let Some(former) = former.filter(|_| has_store && copied.missing.is_empty()) {
         copied.missing.extend(former.lost(client, &copied.objects).await?);
     }
+
     let manifest = Manifest {
         created_ms: api::now_ms(),
         term: copied.reply.term,
@@ -72,10 +79,11 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
         token_id: token_id(&options.keys.token()),
         has_store,
         records: Sum::of(&copied.reply.records),
-        // The repository keeps these so that it writes only what has changed.
+        // The repository stores these two separately, so that it writes only what has changed.
         objects: BTreeMap::new(),
         buckets: Default::default(),
     };
+
     writer.put(BUCKETS, &serde_json::to_vec(&copied.buckets).or_internal(BUCKETS)?).await?;
     writer.put(RECORDS, &copied.reply.records).await?;
     writer.put(MANIFEST, &manifest.pack()?.1).await?;
@@ -87,13 +95,15 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
         let problem = Some(format!("backup {number} lacks {missing}"));
         return Ok(Made { kept: kept(&heads), written, problem });
     }
-    // The rules may have changed meanwhile.
+
+    // The retention rules may have changed during the backup.
     let now = client.record::<BackupSchedule>(id).await?;
     let may_delete = schedule.status.is_settled && now.spec == *spec;
     let choose = |heads: &Heads| {
         let all = if may_delete { kept(heads) } else { Vec::new() };
         Vec::from_iter(spec.doomed(&all, &[]).iter().map(|it| it.number))
     };
+
     Ok(match repository.prune(number, choose).await {
         Ok(left) => {
             let unread = |error| format!("backup {number} cannot be read: {error}");
@@ -107,7 +117,7 @@ async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<
     })
 }
 
-/// What a schedule says about the backups, the oldest first.
+/// Returns a summary of each backup for the schedule's status, oldest first.
 pub(super) fn kept(heads: &Heads) -> Vec<Kept> {
     let readable = heads.readable.iter().map(|head| {
         let Head { number, created_ms, bytes, .. } = *head;
@@ -118,12 +128,13 @@ pub(super) fn kept(heads: &Heads) -> Vec<Kept> {
         damage: Some(error.to_string()),
         ..Kept::default()
     });
+
     let mut all = Vec::from_iter(readable.chain(damaged));
     all.sort_by_key(|it| it.number);
     all
 }
 
-/// Opens the place. The first backup finds it empty.
+/// Opens the schedule's repository. The first backup creates it, and requires an empty location.
 async fn open(
     options: &ApiOptions,
     store: &Store,
@@ -136,11 +147,13 @@ async fn open(
     };
     let key = store::open_for(None, &options.keys, KEY_NAME, &schedule.spec.key);
     let key = key.ok_or_else(unreadable)?;
+
     let top = open_place(&options.store, store, &options.store.uri, place)?.top;
     if Repository::is_at(&top).await? {
         let advice = "give their key; a new key needs a new place";
         return Ok(Repository::open(top, &key, advice).await?);
     }
+
     check(schedule, &Heads::default(), "")?;
     if !is_empty(&top, place).await? {
         let text = format!("`{place}` has other files: a schedule needs a place of its own");
@@ -149,7 +162,7 @@ async fn open(
     Ok(Repository::create(top, &key).await?)
 }
 
-/// Refuses a place that is not the one of the last time.
+/// Fails if the location belongs to another cluster, or lacks the schedule's last backup.
 fn check(schedule: &RecordOf<BackupSchedule>, heads: &Heads, cluster: &str) -> Result<()> {
     let (place, last) = (&schedule.spec.place, schedule.status.kept.last().map(|it| it.number));
     let text = match last {

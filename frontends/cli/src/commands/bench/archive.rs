@@ -1,4 +1,5 @@
-//! `cluster bench archive`: gives a stopped cluster a long history, for `benches/history.py`.
+//! `cluster bench archive` fills a stopped cluster's archive with a long history, for
+//! `benches/history.py`.
 
 use coordinator::Coordinator;
 
@@ -6,7 +7,7 @@ use crate::args::Global;
 use crate::context::load_config;
 use crate::error::{CliError, Result};
 
-/// Archives the records on the standard input, one JSON object with `kind`, `id` and `record` each.
+/// Archives the records from standard input. Each is a JSON object with `kind`, `id` and `record`.
 pub async fn run(global: &Global) -> Result<()> {
     let mut config = load_config(global)?;
     config.cluster.dir = global.dir.clone().ok_or_else(|| CliError::usage("`--dir` is missing"))?;

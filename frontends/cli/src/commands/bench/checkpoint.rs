@@ -14,7 +14,7 @@ use crate::context::load_config;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// What `cluster bench checkpoint` measured. Times in seconds; medians over the rounds.
+/// The results of `cluster bench checkpoint`, summarised over all rounds. Times are in seconds.
 #[derive(Debug, Serialize)]
 struct CheckpointReport {
     bytes: u64,
@@ -43,7 +43,7 @@ struct TrainingReport {
     samples: Vec<TrainingSample>,
 }
 
-/// Writes and reads a state, and trains with and without checkpoints.
+/// Benchmarks the store and, if a job is given, trains it with and without checkpoints.
 pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
     let BenchCheckpoint { job, state, rounds, every, steps, check, overrides } = args;
     for (what, value) in
@@ -53,6 +53,7 @@ pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
             return Err(CliError::usage(format!("--{what} 0: expected at least 1")));
         }
     }
+
     let config = load_config(global)?;
     let show = !global.json;
     let training = match job {
@@ -61,6 +62,7 @@ pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
             spec.channels.remove("validation");
             spec.evaluate.every_steps = 0;
             let ranks = spec.resources.ranks.max();
+
             let tell = |round, sample: &TrainingSample| {
                 if show {
                     let slower = sample.slowdown() * 100.0;
@@ -75,6 +77,7 @@ pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
                 let store = Store::open(&config.store, &config.store.uri)?;
                 checkpoint_training::clean(&store, every, rounds).await?;
             }
+
             let samples = samples?;
             Some(TrainingReport {
                 ranks,
@@ -91,11 +94,13 @@ pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
         }
         None => None,
     };
+
     let folder = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
     let mut section = config.store;
     if section.uri.is_empty() {
         section.uri = format!("file://{}", folder.path().display());
     }
+
     let measured = tokio::task::spawn_blocking(move || {
         checkpoint_store::measure(section, state.0, rounds, |round, sample| {
             if show {
@@ -109,6 +114,7 @@ pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
     })
     .await;
     let samples = measured.or_internal("the measurement failed")??;
+
     let spread = |of: fn(&StoreSample) -> f64| Spread::of(samples.iter().map(of));
     let report = CheckpointReport {
         bytes: state.0,
@@ -122,12 +128,13 @@ pub async fn run(global: &Global, args: BenchCheckpoint) -> Result<()> {
         training,
         samples,
     };
+
     print(global, &report);
     if check { report.check() } else { Ok(()) }
 }
 
 impl CheckpointReport {
-    /// Compares with the limits of `--check`.
+    /// Fails if a result exceeds the limits of `--check`.
     fn check(&self) -> Result<()> {
         let (write, read) = (self.write_ratio.median, self.read_ratio.median);
         let mut limits = vec![
@@ -137,6 +144,7 @@ impl CheckpointReport {
             ),
             (read > 1.2, format!("read in {read:.2} times the time of a plain file, limit 1.2")),
         ];
+
         if let Some(training) = &self.training {
             let stall = training.stall.median * 1e3;
             // If checkpoints are so frequent that they affect every step, whole runs are compared.
@@ -153,6 +161,7 @@ impl CheckpointReport {
                 (slower > 3.0, format!("checkpoints take {slower:.1} % of the time, limit 3 %")),
             ]);
         }
+
         let missed = limits.into_iter().filter(|(is_missed, _)| *is_missed);
         let missed: Vec<String> = missed.map(|(_, text)| text).collect();
         match missed.is_empty() {
@@ -166,6 +175,7 @@ fn print(global: &Global, report: &CheckpointReport) {
     if global.json {
         return output::json(report);
     }
+
     let number = |ratio: f64| format!("{ratio:.2}");
     let percent = |part: f64| format!("{:+.1} %", part * 100.0);
     let row = |name: &str, [median, range]: [String; 2]| vec![name.to_owned(), median, range];
@@ -178,6 +188,7 @@ fn print(global: &Global, report: &CheckpointReport) {
         row("plain read, not cached", report.read_plainly.show(milliseconds)),
         row("time of reading / of a plain read", report.read_ratio.show(number)),
     ];
+
     if let Some(training) = &report.training {
         rows.extend([
             row("step without checkpoints", training.step_plain.show(milliseconds)),
@@ -187,6 +198,7 @@ fn print(global: &Global, report: &CheckpointReport) {
             row("share of the time for checkpoints", training.taken.show(percent)),
         ]);
     }
+
     let size = output::bytes(report.bytes);
     output::table(&[&format!("state of {size}"), "median", "range"], rows, "nothing measured");
     if let Some(training) = &report.training {

@@ -1,8 +1,8 @@
 //! Measures how fast a checkpoint is written and read, compared with a plain file of the same size.
 //!
-//! The time of writing starts with the copy of the state in memory, and ends when the manifest
-//! exists. The plain file is synced. In a bucket it is one object, which is uploaded in parts.
-//! Before reading, the operating system is asked to drop the files from its cache.
+//! The write time starts when the state is copied in memory, and ends when the manifest exists. The
+//! plain file is synced to disk; in a bucket it is one object with a multipart upload. Before
+//! reading, the files are evicted from the page cache.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -25,35 +25,35 @@ use tokio::runtime::Handle;
 
 use crate::error::{CliError, Result};
 
-/// The job of the checkpoints.
+/// The job name under which the checkpoints are saved.
 const JOB: &str = "bench-checkpoint";
 /// Number of tensors. All have the same size. Models have tens to hundreds.
 const TENSORS: usize = 36;
 /// Bytes of one read or write of the plain file.
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// One round. Times in seconds.
+/// The times measured in one round, in seconds.
 #[derive(Clone, Debug, Serialize)]
 pub struct StoreSample {
-    /// To copy the state in memory. Training waits for this.
+    /// The time to copy the state in memory. Training waits for this.
     pub staged: f64,
-    /// To write a checkpoint, the copy included.
+    /// The time to write a checkpoint, including that copy.
     pub written: f64,
-    /// To write a plain file.
+    /// The time to write a plain file.
     pub written_plainly: f64,
-    /// To restore the checkpoint.
+    /// The time to restore the checkpoint.
     pub read: f64,
-    /// To read a plain file.
+    /// The time to read a plain file.
     pub read_plainly: f64,
 }
 
 impl StoreSample {
-    /// Speed of writing, relative to a plain file.
+    /// Returns the write speed relative to a plain file.
     pub fn write_ratio(&self) -> f64 {
         self.written_plainly / self.written
     }
 
-    /// Time of reading, relative to a plain file.
+    /// Returns the read time relative to a plain file.
     pub fn read_ratio(&self) -> f64 {
         self.read / self.read_plainly
     }
@@ -63,7 +63,7 @@ fn failed(error: impl std::fmt::Display) -> CliError {
     CliError::internal(error.to_string())
 }
 
-/// A state in memory, and the store to write it to.
+/// A synthetic training state, and the store to write it to.
 struct Bench {
     uri: String,
     section: StoreSection,
@@ -73,7 +73,7 @@ struct Bench {
     values: Vec<Vec<f32>>,
 }
 
-/// Writes and reads a state of about `bytes`, `rounds` times. Blocks.
+/// Writes and reads a state of about `bytes`, `rounds` times. Blocks the calling thread.
 pub fn measure(
     section: StoreSection,
     bytes: u64,
@@ -82,6 +82,7 @@ pub fn measure(
 ) -> Result<Vec<StoreSample>> {
     let uri = section.uri.clone();
     let store = Store::open(&section, &uri)?;
+
     let mut random = Random::new(1);
     let elements = (bytes as usize / size_of::<f32>()).div_ceil(TENSORS).max(1);
     let names = (0..TENSORS).map(|number| format!("tensor.{number:02}")).collect();
@@ -89,6 +90,7 @@ pub fn measure(
     let values =
         (0..TENSORS).map(|_| (0..elements).map(|_| random.fraction() as f32).collect()).collect();
     let bench = Bench { uri, section, store, job: JOB.parse()?, names, values };
+
     let mut samples = Vec::new();
     // Round 0 allocates memory and files, and does not count.
     for round in 0..=rounds {
@@ -121,10 +123,12 @@ impl Bench {
         let write_plain = || plain.write(&self.values);
         let (written_plainly, (fact, staged, written)) =
             alternate(round, write_plain, || self.save(round))?;
+
         let shard = self.shard(&fact)?;
         let mut buffer = vec![1; self.values.len() * self.values[0].len() * size_of::<f32>()];
         let read_plain = || plain.read(&shard, &mut buffer);
         let (read_plainly, read) = alternate(round, read_plain, || self.restore(&fact, &shard))?;
+
         plain.remove()?;
         Handle::current().block_on(delete_checkpoint(
             &self.store,
@@ -134,6 +138,7 @@ impl Bench {
         Ok(StoreSample { staged, written, written_plainly, read, read_plainly })
     }
 
+    /// Saves a checkpoint. Returns it with the seconds that staging took, and the total seconds.
     fn save(&self, round: usize) -> Result<(CheckpointFact, f64, f64)> {
         let options = SaverOptions {
             job: self.job.clone(),
@@ -144,6 +149,7 @@ impl Bench {
             incremental: false,
         };
         let mut saver = Saver::with_store(self.store.clone(), options).map_err(failed)?;
+
         let shape = [self.values[0].len()];
         let tensors: Vec<TensorSlice<'_>> = self
             .names
@@ -151,15 +157,18 @@ impl Bench {
             .zip(&self.values)
             .map(|(name, data)| TensorSlice { name, shape: &shape, data })
             .collect();
+
         let (warm, step) = (Step(2 * round as u64 + 1), Step(2 * round as u64 + 2));
-        // Allocates the saver's memory, as the first checkpoint of a job does. It is never
-        // committed.
+        // Stage a checkpoint that is never committed, so that the saver allocates its memory, as it
+        // would for a job's first checkpoint.
         saver.stage(warm, &tensors).map_err(failed)?;
         let unused = saver.wait_shard(warm).map_err(failed)?;
         Handle::current().block_on(self.store.delete(&unused.key))?;
+
         let begun = Instant::now();
         saver.stage(step, &tensors).map_err(failed)?;
         let staged = begun.elapsed().as_secs_f64();
+
         let shard = saver.wait_shard(step).map_err(failed)?;
         let info = ManifestInfo {
             fingerprint: "bench".into(),
@@ -172,6 +181,7 @@ impl Bench {
         saver.commit(step, vec![shard], info);
         let fact = saver.wait_committed(step).map_err(failed)?;
         let written = begun.elapsed().as_secs_f64();
+
         saver.finish().map_err(failed)?;
         Ok((fact, staged, written))
     }
@@ -185,6 +195,7 @@ impl Bench {
         let mut values: Vec<Vec<f32>> = vec![vec![1.0; self.values[0].len()]; self.values.len()];
         let shape = [self.values[0].len()];
         forget(&self.store, shard)?;
+
         let begun = Instant::now();
         let mut restore = Restore::open(&self.section, &self.uri, fact).map_err(failed)?;
         let mut targets: Vec<PieceTarget<'_>> = self
@@ -195,6 +206,7 @@ impl Bench {
             .collect();
         restore.read_all(&mut targets).map_err(failed)?;
         let taken = begun.elapsed().as_secs_f64();
+
         if values != self.values {
             return Err(CliError::internal("the state that was read differs from the written one"));
         }
@@ -202,7 +214,7 @@ impl Bench {
     }
 }
 
-/// The file of a key. `None` if the store is not a folder.
+/// Returns the path of the object `key`, or `None` if the store is not a folder.
 fn file_of(store: &Store, key: &str) -> Option<PathBuf> {
     match store.place() {
         Place::Folder(folder) => Some(folder.join(key)),
@@ -221,7 +233,7 @@ fn at(path: &Path, error: &std::io::Error) -> CliError {
     CliError::internal(format!("`{}`: {error}", path.display()))
 }
 
-/// The plain file, or the object if the store is a bucket.
+/// The plain file that checkpoints are compared with. In a bucket, it is a single object.
 struct Plain<'a> {
     store: &'a Store,
     key: String,
@@ -237,11 +249,13 @@ impl<'a> Plain<'a> {
         for value in values.iter().flatten() {
             bytes.extend_from_slice(&value.to_le_bytes());
         }
+
         let Some(path) = file_of(self.store, &self.key) else {
             let begun = Instant::now();
             Handle::current().block_on(copy_to_store(self.store, &self.key, bytes.into()))?;
             return Ok(begun.elapsed().as_secs_f64());
         };
+
         let in_folder = || {
             let _ = std::fs::remove_file(&path);
             std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
@@ -262,6 +276,7 @@ impl<'a> Plain<'a> {
             Handle::current().block_on(self.store.get(shard))?;
             return Ok(begun.elapsed().as_secs_f64());
         };
+
         forget(self.store, shard)?;
         let begun = Instant::now();
         let mut file = File::open(&path).map_err(|error| at(&path, &error))?;

@@ -17,7 +17,7 @@ const WARMUP: u64 = 3;
 /// Steps that a checkpoint can slow down: the one after which it is taken, and the next two.
 const BEHIND: u64 = 3;
 
-/// One round. Times in seconds.
+/// The measurements of one round. Times are in seconds.
 #[derive(Clone, Debug, Serialize)]
 pub struct TrainingSample {
     /// Mean time from step to step without checkpoints.
@@ -30,19 +30,20 @@ pub struct TrainingSample {
     /// median of the other steps of the same run. Unlike a run's mean, this does not depend on what
     /// else the machine does.
     pub lost: Vec<f64>,
-    /// That median.
+    /// The median time of the steps that no checkpoint affects.
     pub step_between: f64,
-    /// Bytes of one checkpoint, of all ranks.
+    /// The size of one checkpoint, summed over all ranks.
     pub bytes: u64,
 }
 
 impl TrainingSample {
-    /// How much slower the job was with checkpoints than without; 0.01 is 1 %.
+    /// Returns how much slower the job was with checkpoints than without; 0.01 is 1 %.
     pub fn slowdown(&self) -> f64 {
         self.step_saved / self.step_plain - 1.0
     }
 
-    /// The share of the time that each checkpoint took, if there is one every `every` steps.
+    /// Returns each checkpoint's overhead as a fraction of the training time between two
+    /// checkpoints.
     pub fn taken(&self, every: u64) -> impl Iterator<Item = f64> {
         self.lost.iter().map(move |lost| lost / (self.step_between * every as f64))
     }
@@ -51,20 +52,22 @@ impl TrainingSample {
 /// One run of the job.
 struct Run {
     steps: Vec<TimedStep>,
-    /// Bytes of its last checkpoint.
+    /// The size of the run's last checkpoint.
     bytes: u64,
 }
 
 impl Run {
-    /// The number of each step except the first, and the seconds since the previous report.
+    /// Returns `(step, seconds since the previous step)` for each step except the first.
     fn times(&self) -> Vec<(u64, f64)> {
         let time = |pair: &[TimedStep]| {
-            (pair[1].0.step.0, pair[1].1.duration_since(pair[0].1).as_secs_f64())
+            let (_, previous_end) = &pair[0];
+            let (metrics, end) = &pair[1];
+            (metrics.step.0, end.duration_since(*previous_end).as_secs_f64())
         };
         self.steps.windows(2).map(time).collect()
     }
 
-    /// Mean time from step to step after the warm-up, in seconds.
+    /// Returns the mean step time after the warm-up, in seconds.
     fn mean(&self) -> Result<f64> {
         let times = self.times().into_iter().filter(|(step, _)| *step > WARMUP);
         let times: Vec<f64> = times.map(|(_, time)| time).collect();
@@ -75,12 +78,12 @@ impl Run {
     }
 }
 
-/// The name of the job of a run. It is unique in a shared store.
+/// Returns a job name that is unique to this run, even in a shared store.
 fn job_name(round: usize, every: u64) -> Result<Name> {
     Ok(format!("bench-{}-{round}-every-{every}", std::process::id()).parse()?)
 }
 
-/// Deletes what the jobs of `rounds` rounds wrote to a store outside of their cluster's folder.
+/// Deletes the benchmark jobs' files from a store that is outside the temporary cluster's folder.
 pub async fn clean(store: &Store, every: u64, rounds: usize) -> Result<()> {
     for (round, every) in (1..=rounds).flat_map(|round| [(round, 0), (round, every)]) {
         let folder = format!("jobs/{}", job_name(round, every)?);
@@ -89,13 +92,14 @@ pub async fn clean(store: &Store, every: u64, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// The additional time of each checkpoint, and the median time of the steps without one.
+/// Returns the extra time that each checkpoint cost, and the median time of the unaffected steps.
 fn lost(times: &[(u64, f64)], every: u64) -> (Vec<f64>, f64) {
     let measured = times.iter().copied().filter(|(step, _)| *step > WARMUP);
     let (behind, mut others): (Vec<_>, Vec<_>) =
         measured.partition(|(step, _)| *step >= every && step % every < BEHIND);
     others.sort_by(|a, b| a.1.total_cmp(&b.1));
     let between = others.get(others.len() / 2).map_or(f64::NAN, |(_, time)| *time);
+
     let mut by_checkpoint: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
     for (step, time) in behind {
         by_checkpoint.entry(step / every).or_default().push(time);
@@ -125,6 +129,7 @@ pub async fn measure(
             Some(plain) => plain,
             None => run(client, spec, steps, 0, round).await?,
         };
+
         let is_due = |metrics: &StepMetrics| {
             metrics.step.0.is_multiple_of(every) && metrics.step != metrics.last_step
         };
@@ -138,6 +143,7 @@ pub async fn measure(
             step_between,
             bytes: saved.bytes,
         };
+
         tell(round, &sample);
         samples.push(sample);
     }
@@ -155,6 +161,7 @@ async fn run(
     spec.name = job_name(round, every)?;
     spec.stop.max_steps = Some(WARMUP + steps);
     spec.checkpoint.every_steps = every;
+
     let mut bytes = 0;
     let note = |event: &JobEvent| {
         if let JobEvent::Checkpoint(fact) = event {
@@ -171,14 +178,17 @@ mod tests {
 
     #[test]
     fn only_the_additional_time_counts_for_a_checkpoint() {
-        // Steps of 2 s; those of 10 and 11 take more; the second checkpoint's last step is missing.
+        // Steps take 2 s, except for steps 10 and 11. The second checkpoint's last affected step is
+        // missing.
         let time = |step| match step {
             10 => 2.25,
             11 => 2.5,
             _ => 2.0,
         };
         let times: Vec<(u64, f64)> = (2..=21).map(|step| (step, time(step))).collect();
+
         assert_eq!(lost(&times, 10), (vec![0.75], 2.0));
+
         let (each, between) = lost(&times, 2);
         assert!(each.is_empty() && between.is_nan(), "no step is undisturbed");
     }

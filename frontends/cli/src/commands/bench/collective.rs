@@ -24,12 +24,13 @@ const CASE_TIME: Duration = Duration::from_millis(500);
 /// Bounds on the number of measured calls.
 const CALLS_MIN: f64 = 5.0;
 const CALLS_MAX: f64 = 20_000.0;
-/// Lanes of a job, unless it has more ranks.
+/// The number of lanes (leaves of the deterministic reduction tree), unless there are more ranks.
 const LANES: u32 = 8;
 
 type Outcome<T> = Result<T, CollectiveError>;
 
-/// One case. Times in seconds. The time of a call is the time on its slowest rank.
+/// The result for one operation, size and rank count. Times are in seconds, and each call is timed
+/// on its slowest rank.
 #[derive(Debug, Serialize)]
 struct Row {
     op: Operation,
@@ -38,7 +39,7 @@ struct Row {
     ranks: u32,
     transport: &'static str,
     calls: usize,
-    /// The same as `calls`.
+    /// Always equal to `calls`.
     iterations: usize,
     median: f64,
     /// A tenth of the calls were faster.
@@ -55,16 +56,18 @@ struct Row {
     bus_bandwidth: f64,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(global: &Global, args: &BenchCollective) -> Result<()> {
     args.retired.given().for_each(|(flag, why)| retired::warn(flag, why));
     if args.calls.hosts.is_some() && !matches!(args.transport, Carrier::Auto) {
         return Err(CliError::usage("--hosts needs --transport auto"));
     }
+
     let mut rows = Vec::new();
     for world in &args.ranks {
         rows.extend(measure(args, *world)?);
     }
+
     if global.json {
         output::json(&serde_json::json!({
             "dtype": args.calls.dtype.name(), "reduction": "deterministic",
@@ -72,6 +75,7 @@ pub fn run(global: &Global, args: &BenchCollective) -> Result<()> {
         }));
         return Ok(());
     }
+
     let time = |seconds: f64| format!("{:.1?}", Duration::from_secs_f64(seconds));
     let cells = |row: &Row| {
         vec![
@@ -89,7 +93,7 @@ pub fn run(global: &Global, args: &BenchCollective) -> Result<()> {
     Ok(())
 }
 
-/// All cases with this number of ranks.
+/// Measures all cases with `world_size` ranks.
 fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
     const FAILED: &str = "a rank failed";
     let (calls, dtype) = (&args.calls, args.calls.dtype);
@@ -97,6 +101,7 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
     let listeners: Vec<Listener> =
         (0..world).map(|_| Listener::bind(here)).collect::<Outcome<_>>().or_internal(FAILED)?;
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
+
     let cases: Vec<(Operation, usize)> = args
         .ops
         .iter()
@@ -105,6 +110,7 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
             _ => args.sizes.iter().map(|size| (*op, elements(size.0, dtype, world))).collect(),
         })
         .collect();
+
     // The secret prevents other users of this machine from joining the group.
     let secret = random_hex::<SECRET_BYTES>().or_internal(FAILED)?;
     let job: api::Name = "bench".parse()?;
@@ -117,6 +123,7 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
         ElementType::F16 => time::<half::f16>,
         ElementType::I32 => time::<i32>,
     };
+
     let times: Vec<(&str, Vec<Vec<f64>>)> = std::thread::scope(|scope| {
         let begin = |(rank, listener): (u32, Listener)| {
             let options = GroupOptions {
@@ -138,6 +145,7 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
                 Ok((group.transport(), times))
             })
         };
+
         let ranks: Vec<_> = (0..).zip(listeners).map(begin).collect();
         let end = |rank: std::thread::ScopedJoinHandle<'_, Outcome<_>>| match rank.join() {
             Ok(times) => times.or_internal(FAILED),
@@ -145,30 +153,34 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
         };
         ranks.into_iter().map(end).collect::<Result<_>>()
     })?;
+
     let row = |(case, (op, len)): (usize, &(Operation, usize))| {
-        let calls = times[0].1[case].len();
+        let (transport, rank0_times) = &times[0];
+        let calls = rank0_times[case].len();
         let slowest =
             |call: usize| times.iter().map(|(_, rank)| rank[case][call]).fold(0.0, f64::max);
         let mut slowest: Vec<f64> = (0..calls).map(slowest).collect();
         slowest.sort_by(f64::total_cmp);
         let at = |tenths: usize| slowest[(calls - 1) * tenths / 10];
         let (median, p10, p90) = (at(5), at(1), at(9));
-        let mut first = times[0].1[case].clone();
-        first.sort_by(f64::total_cmp);
+
+        let mut sorted_rank0 = rank0_times[case].clone();
+        sorted_rank0.sort_by(f64::total_cmp);
+
         let bytes = len * dtype.bytes();
         let algorithm_bandwidth = bytes as f64 / median;
         Row {
             op: *op,
             bytes,
             ranks: world,
-            transport: times[0].0,
+            transport,
             calls,
             iterations: calls,
             median,
             p10,
             p90,
             latency: at(0),
-            median_rank0: first[(calls - 1) / 2],
+            median_rank0: sorted_rank0[(calls - 1) / 2],
             algorithm_bandwidth,
             bus_bandwidth: algorithm_bandwidth * bus_factor(*op, world),
         }
@@ -176,7 +188,7 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
     Ok(cases.iter().enumerate().map(row).collect())
 }
 
-/// The share of the buffer that each rank sends, as in NCCL's tests.
+/// Returns the share of the buffer that each rank sends, as in NCCL's tests.
 pub fn bus_factor(op: Operation, world: u32) -> f64 {
     let others = f64::from(world - 1) / f64::from(world);
     match op {
@@ -187,7 +199,7 @@ pub fn bus_factor(op: Operation, world: u32) -> f64 {
     }
 }
 
-/// The number of elements that fit into `bytes`, a multiple of the ranks.
+/// Returns how many elements fit into `bytes`, rounded to a multiple of `world_size`.
 fn elements(bytes: u64, dtype: ElementType, world: u32) -> usize {
     let world = world as usize;
     (bytes as usize / dtype.bytes() / world).max(1) * world
@@ -203,16 +215,19 @@ where
     let (rank, world) = (group.rank().0, group.world_size());
     let tree = LaneTree::new(LANES.max(world));
     let subtrees = tree.owned_subtrees(tree.lanes_of(rank, world));
-    // Zeros, so that sums do not grow. They are written explicitly, so that each page exists.
+
+    // Use zeros, so that sums do not grow. Write them explicitly, so that every page is mapped.
     let (mut input, mut output) = (vec![T::default(); len], vec![T::default(); len]);
     std::hint::black_box(&mut input).fill(T::default());
     std::hint::black_box(&mut output).fill(T::default());
     let (input, output) = (&input[..], &mut output[..]);
     let own = chunk_range(len, world, rank);
+
     let mut call = |group: &mut ProcessGroup| {
         if calls.pacing == Pacing::Barrier {
             group.barrier()?;
         }
+
         let begin = Instant::now();
         match op {
             Operation::AllReduce => group.all_reduce((&mut *output).into(), ReduceOp::Sum),
@@ -233,12 +248,14 @@ where
         }?;
         Ok(begin.elapsed().as_secs_f64())
     };
+
     let mut fastest = f64::INFINITY;
     // Without --iterations, at least one call is needed to estimate their number.
     for _ in 0..calls.warmup.max(u32::from(calls.iterations.is_none())) {
         fastest = fastest.min(call(group)?);
     }
-    // All ranks make the same number of calls. It depends on the slowest rank.
+
+    // All ranks must make the same number of calls, so derive it from the slowest rank.
     let mut each = [fastest];
     group.all_reduce(BufferMut::F64(&mut each), ReduceOp::Max)?;
     let fitting = (CASE_TIME.as_secs_f64() / each[0]).clamp(CALLS_MIN, CALLS_MAX) as u32;

@@ -1,4 +1,4 @@
-//! What the benchmarks share: the job that is measured, its steps, and how times are summarised.
+//! Helpers that the benchmarks share: loading a job, timing its steps, and summarising the times.
 
 use std::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::follow::outcome;
 /// A finished step, and when it was reported.
 pub type TimedStep = (StepMetrics, Instant);
 
-/// A median and its range.
+/// The median and range of a series of measurements.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Spread {
     /// The middle value.
@@ -37,31 +37,32 @@ impl Spread {
         Self { median: at(values.len() / 2), min: at(0), max: at(values.len().saturating_sub(1)) }
     }
 
-    /// Two cells of a table: the median and the range.
+    /// Formats the median and the range as two table cells.
     pub fn show(&self, unit: impl Fn(f64) -> String) -> [String; 2] {
         [unit(self.median), format!("{}–{}", unit(self.min), unit(self.max))]
     }
 }
 
-/// "12 ms".
+/// Formats a time such as "12 ms".
 pub fn milliseconds(seconds: f64) -> String {
     format!("{:.0} ms", seconds * 1e3)
 }
 
-/// A job without checkpoints and validation, so that only its steps are measured.
+/// Loads a job with checkpoints and validation turned off, so that only its steps are measured.
 pub async fn steps_only(global: &Global, mut file: JobFile, max_steps: u64) -> Result<JobSpec> {
     file.overrides.extend([
         format!("stop.max_steps={max_steps}"),
         "checkpoint.every_steps=0".into(),
         "evaluate.every_steps=0".into(),
     ]);
+
     let mut spec = load_job(global, &file).await?;
     needs::admit(&spec).await?;
     spec.channels.remove("validation");
     Ok(spec)
 }
 
-/// Runs a job to its end and returns its steps. `other` gets every event.
+/// Runs a job to its end and returns its timed steps. Passes every event to `on_event`.
 pub async fn train(
     client: &ClusterClient,
     spec: &JobSpec,
@@ -69,6 +70,7 @@ pub async fn train(
 ) -> Result<Vec<TimedStep>> {
     client.submit(spec).await?;
     let mut events = client.watch(&spec.name).await?;
+
     let mut steps = Vec::new();
     while let Some(event) = events.next().await {
         let event = event?;
@@ -82,5 +84,6 @@ pub async fn train(
             _ => {}
         }
     }
+
     Ok(steps)
 }

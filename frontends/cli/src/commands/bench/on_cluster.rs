@@ -8,8 +8,8 @@ use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{Context, Result};
 use crate::processes::rank_processes;
 
-/// Starts a cluster of one coordinator and `workers` with `slots` each, passes a client to `work`,
-/// and ends whatever is still running when that returns.
+/// Starts a cluster with one coordinator and `workers` workers of `slots` slots each, and passes a
+/// client to `benchmark`. Stops everything once that returns.
 pub async fn on_cluster<T>(
     config: ClusterConfig,
     workers: u32,
@@ -30,15 +30,18 @@ pub async fn on_cluster<T>(
         is_temporary: true,
     })
     .await?;
+
     let access = embedded.access.clone();
     let ended = tokio::select! {
         ended = async { work(access.connect().await?).await } => ended,
         error = embedded.failed() => Err(error),
     };
+
     // The ranks are killed, so that they do not write a last checkpoint.
     for (_, pid) in rank_processes(std::process::id()) {
         let _ = kill(pid, Signal::SIGKILL);
     }
+
     let stopped = embedded.stop().await;
     let value = ended?;
     stopped?;

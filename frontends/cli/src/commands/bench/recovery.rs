@@ -1,11 +1,15 @@
 //! `cluster bench recovery`: measures how long a job pauses when a rank dies, leaves or joins.
 //!
-//! The job runs on a cluster in this process, and gets one fault after another. If a rank gets a
-//! signal, the pause lasts from the signal to the start of the next step. In this time, the loss is
-//! detected, the coordinator decides what to do, and the ranks form a new group and agree on a
-//! state. A new process also has to start and receive the state. If a rank leaves or joins, the
-//! pause lasts from the end of the last step before the change to the start of the first step after
-//! it. The start of a step is the arrival of its report minus its duration.
+//! The job runs on an in-process cluster, and faults are injected one at a time. Each fault starts
+//! a new *generation* of the job's ranks.
+//!
+//! For a signal, the pause lasts from the signal to the start of the next step. In this time, the
+//! loss is detected, the coordinator decides what to do, and the ranks form a new group and agree
+//! on a state. A new process also has to start and receive the state.
+//!
+//! When a rank leaves or joins, the pause lasts from the end of the last step before the change to
+//! the start of the first step after it. A step's start is the arrival time of its report minus its
+//! duration.
 
 use std::num::NonZeroU32;
 use std::time::Instant;
@@ -33,23 +37,23 @@ const STEPS_MAX: u64 = 1_000_000;
 /// One fault and its effect.
 #[derive(Clone, Debug, Serialize)]
 struct Sample {
-    /// What happened.
+    /// One of `kill`, `stop`, `leave` and `join`.
     event: &'static str,
     /// Seconds until the coordinator had recorded the next generation.
     decided: f64,
-    /// Seconds without a step.
+    /// Seconds for which training was paused.
     stall: f64,
-    /// Seconds that the first step afterwards took.
+    /// Seconds that the first step after the fault took.
     next_step: f64,
     /// Steps that were reported before and had to be repeated.
     steps_lost: u64,
-    /// Processes that existed before and after.
+    /// The number of processes that survived the fault.
     survivors: usize,
-    /// Number of processes that should exist before and after.
+    /// The number of processes that should have survived it.
     survivors_expected: usize,
 }
 
-/// What `cluster bench recovery` measured of one kind of event. Times in seconds.
+/// The results of `cluster bench recovery` for one kind of event. Times are in seconds.
 #[derive(Debug, Serialize)]
 struct RecoveryReport {
     fault: &'static str,
@@ -72,12 +76,14 @@ pub async fn run(global: &Global, args: BenchRecovery) -> Result<()> {
     if faults == 0 {
         return Err(CliError::usage("--faults 0: expected at least 1"));
     }
+
     let mut spec = steps_only(global, job, STEPS_MAX).await?;
     let ranks = spec.resources.ranks.max();
     if ranks < 2 {
         let text = "resources.ranks = 1: expected at least 2, so that a rank is left after a fault";
         return Err(CliError::usage(text));
     }
+
     let (workers, slots) = match fault {
         BenchFault::Kill | BenchFault::Stop => (1, ranks),
         BenchFault::Drain => {
@@ -88,6 +94,7 @@ pub async fn run(global: &Global, args: BenchRecovery) -> Result<()> {
             (ranks, 1)
         }
     };
+
     let samples = on_cluster(ClusterConfig::default(), workers, slots, async |client| {
         let mut bench = Bench::begin(client, &spec, ranks, seed).await?;
         let mut samples = Vec::new();
@@ -107,6 +114,7 @@ pub async fn run(global: &Global, args: BenchRecovery) -> Result<()> {
         Ok(samples)
     })
     .await?;
+
     let events: &[&'static str] = match fault {
         BenchFault::Kill => &["kill"],
         BenchFault::Stop => &["stop"],
@@ -117,6 +125,7 @@ pub async fn run(global: &Global, args: BenchRecovery) -> Result<()> {
         RecoveryReport::of(event, ranks, samples)
     };
     let reports: Vec<RecoveryReport> = events.iter().map(of).collect();
+
     print(global, &reports);
     match check {
         true => reports.iter().try_for_each(|report| report.check(fault)),
@@ -124,7 +133,7 @@ pub async fn run(global: &Global, args: BenchRecovery) -> Result<()> {
     }
 }
 
-/// A running job that gets the faults.
+/// A running job that faults are injected into.
 struct Bench {
     client: ClusterClient,
     view: View,
@@ -140,8 +149,8 @@ struct Before {
     at: Instant,
 }
 
-/// The processes of all ranks. They are compared instead of the ranks, because a surviving process
-/// and a new one may have been started as the same rank.
+/// Returns the process ids of all ranks. Survivors are identified by process id, because a
+/// surviving process and a new one may have been started as the same rank.
 fn pids() -> Vec<Pid> {
     rank_processes(std::process::id()).into_iter().map(|(_, pid)| pid).collect()
 }
@@ -166,6 +175,7 @@ impl Bench {
         let Some(&pid) = before.pids.get(victim) else {
             return Err(CliError::internal("the job has no rank processes"));
         };
+
         kill(pid, signal).or_internal(format!("cannot send {signal} to process {pid}"))?;
         self.recovered(event, &before, Some(before.at), before.pids.len() - 1).await
     }
@@ -175,17 +185,19 @@ impl Bench {
     async fn leave_and_join(&mut self) -> Result<Vec<Sample>> {
         let victim = self.random.below(u64::from(self.ranks)) + 1;
         let worker: Name = format!("w{victim}").parse()?;
+
         let before = self.steady(self.ranks).await?;
         self.client.drain(&worker, None).await?;
         let leave = self.recovered("leave", &before, None, before.pids.len() - 1).await?;
+
         let before = self.steady(self.ranks - 1).await?;
         self.client.undrain(&worker).await?;
         let join = self.recovered("join", &before, None, before.pids.len()).await?;
         Ok(vec![leave, join])
     }
 
-    /// Waits for the first step of the next generation. The pause began at `since` or, without it,
-    /// after the last step of the previous generation.
+    /// Waits for the first step of the next generation. The pause is measured from `paused_at`, or
+    /// else from the last step of the previous generation.
     async fn recovered(
         &mut self,
         event: &'static str,
@@ -196,11 +208,14 @@ impl Bench {
         let resumed = self.view.resumed(before.generation).await?;
         let seconds = |from: Instant, to: Instant| to.saturating_duration_since(from).as_secs_f64();
         let after = pids();
+        let (_, last_step_end) = &resumed.before;
+        let (next_step_metrics, _) = &resumed.after;
+
         Ok(Sample {
             event,
             decided: resumed.decided.map(|at| seconds(before.at, at)).unwrap_or_default(),
-            stall: seconds(since.unwrap_or(resumed.before.1), resumed.begun()),
-            next_step: resumed.after.0.time.total,
+            stall: seconds(since.unwrap_or(*last_step_end), resumed.begun()),
+            next_step: next_step_metrics.time.total,
             steps_lost: resumed.steps_lost(),
             survivors: before.pids.iter().filter(|pid| after.contains(pid)).count(),
             survivors_expected,
@@ -213,6 +228,7 @@ impl RecoveryReport {
         let spread = |of: fn(&Sample) -> f64| Spread::of(samples.iter().map(of));
         let (stall, decided) = (spread(|s| s.stall), spread(|s| s.decided));
         let lost = |s: &Sample| s.survivors_expected.saturating_sub(s.survivors);
+
         Self {
             fault,
             ranks,
@@ -229,7 +245,7 @@ impl RecoveryReport {
         }
     }
 
-    /// Compares with the limits of `--check`.
+    /// Fails if a result exceeds the limits of `--check`.
     fn check(&self, fault: BenchFault) -> Result<()> {
         let (median_max, worst_max, lost_max) = match fault {
             BenchFault::Kill => (1.0, 3.0, 1),
@@ -238,6 +254,7 @@ impl RecoveryReport {
             // The change is known in advance, so no step is lost.
             BenchFault::Drain => (1.0, 1.0, 0),
         };
+
         let is_met = self.stall_median <= median_max
             && self.stall_max <= worst_max
             && self.steps_lost_max <= lost_max
@@ -245,6 +262,7 @@ impl RecoveryReport {
         if is_met {
             return Ok(());
         }
+
         Err(CliError::internal(format!(
             "{}: the pause is {:.2} s in the median (limit {median_max} s) and {:.2} s in the \
              worst case (limit {worst_max} s), {} lost at once (limit {lost_max}), {} replaced \
@@ -283,5 +301,6 @@ fn print(global: &Global, reports: &[RecoveryReport]) {
         "steps lost",
         "processes lost",
     ];
+
     output::list(global, reports, &header, row, "nothing measured");
 }

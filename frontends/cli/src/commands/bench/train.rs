@@ -1,4 +1,4 @@
-//! `cluster bench train`: the step time and throughput of a job file on this machine.
+//! `cluster bench train` measures a job's step time and throughput on this machine.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::args::{BenchTrain, Global};
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// What `cluster bench train` measured. Times in seconds.
+/// The results of `cluster bench train`. Times are in seconds.
 #[derive(Debug, Serialize)]
 struct TrainReport {
     algorithm: String,
@@ -29,25 +29,27 @@ struct TrainReport {
     data: f64,
     compute: f64,
     communication: f64,
-    /// Share of the time between steps. In this time, the ranks agree on stops, pauses and
-    /// checkpoints, compare their states and send reports. It is the cost of fault tolerance
-    /// without faults.
+    /// The fraction of the time spent between steps, when the ranks agree on stops, pauses and
+    /// checkpoints, compare their states and send reports. This is the overhead of fault tolerance
+    /// when nothing fails.
     between_steps: f64,
     start_to_first_step: f64,
     memory_bytes_rank0: u64,
     fingerprint: String,
 }
 
-/// Runs the job for a few steps and prints what they took.
+/// Runs the job for a few steps and prints their timings.
 pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
     let BenchTrain { job, steps, warmup } = args;
     if steps == 0 {
         return Err(CliError::usage("--steps 0: expected at least 1"));
     }
+
     // The PyTorch benchmark in `benches` also measures the time from the start of the command.
     let begin = Instant::now();
     let spec = measure::steps_only(global, job, steps + warmup).await?;
     let ranks = spec.resources.ranks.max();
+
     let mut fingerprint = None;
     let seen = on_cluster(ClusterConfig::default(), 1, ranks, async |client| {
         let note = |event: &JobEvent| {
@@ -58,11 +60,13 @@ pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
         measure::train(&client, &spec, note).await
     })
     .await?;
+
     let first = seen.first().map_or(0.0, |(_, at)| at.duration_since(begin).as_secs_f64());
     let measured = &seen[seen.partition_point(|(metrics, _)| metrics.step.0 <= warmup)..];
     if measured.is_empty() {
         return Err(CliError::internal("the job ended before a step could be measured"));
     }
+
     let spread =
         |of: fn(&StepMetrics) -> f64| Spread::of(measured.iter().map(|(metrics, _)| of(metrics)));
     let step = spread(|m| m.time.total);
@@ -86,6 +90,7 @@ pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
         memory_bytes_rank0: measured.iter().map(|(m, _)| m.memory_bytes).max().unwrap_or(0),
         fingerprint: fingerprint.unwrap_or_default(),
     };
+
     let row = |report: &TrainReport| {
         vec![
             format!("{} × {}", report.ranks, report.threads_per_rank),
@@ -114,7 +119,7 @@ pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
     Ok(())
 }
 
-/// The share of the time between the first and the last report that is not part of a step.
+/// Returns the fraction of the time from the first to the last report that is spent outside steps.
 fn between(steps: &[TimedStep]) -> f64 {
     let [(_, first), rest @ .., (end, last)] = steps else { return 0.0 };
     let all = last.duration_since(*first).as_secs_f64();

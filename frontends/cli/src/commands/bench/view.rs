@@ -1,4 +1,4 @@
-//! Follows a job's events for `cluster bench recovery`.
+//! Observes a job's steps and restarts (*generations*) for `cluster bench recovery`.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use super::measure::TimedStep;
 use crate::error::{CliError, Result};
 use crate::follow::sentence;
 
-/// If there is no event for this long, the job hangs.
+/// The job counts as hung after this long without an event.
 const GUARD: Duration = Duration::from_secs(120);
 /// Number of steps that a generation completes before the next fault.
 const STEPS_BETWEEN: u64 = 3;
 
-/// A job's last status and step.
+/// Consumes a job's events, and remembers its latest status and step.
 pub struct View {
     events: EventStream,
     /// The last status.
@@ -27,45 +27,48 @@ pub struct View {
 
 /// The first step of a new generation, and the last one before it.
 pub struct Resumed {
-    /// When the leader had recorded the generation.
+    /// When the leader reported the new generation.
     pub decided: Option<Instant>,
-    /// The last step that was reported before.
+    /// The last step of the previous generation.
     pub before: TimedStep,
-    /// The first one after.
+    /// The first step of the new generation.
     pub after: TimedStep,
 }
 
 impl Resumed {
-    /// When the first microbatch of the new generation began.
+    /// Returns when the first microbatch of the new generation started.
     pub fn begun(&self) -> Instant {
         let (metrics, told) = &self.after;
         told.checked_sub(Duration::from_secs_f64(metrics.time.total)).unwrap_or(*told)
     }
 
-    /// Number of steps that were reported before and had to be repeated.
+    /// Returns the number of steps that had already been reported but had to be repeated.
     pub fn steps_lost(&self) -> u64 {
-        (self.before.0.step.0 + 1).saturating_sub(self.after.0.step.0)
+        let (last_old, _) = &self.before;
+        let (first_new, _) = &self.after;
+        (last_old.step.0 + 1).saturating_sub(first_new.step.0)
     }
 }
 
 impl View {
-    /// Follows the job with these events.
+    /// Creates an observer of a job's event stream.
     pub fn new(events: EventStream) -> Self {
         Self { events, status: None, step: None }
     }
 
-    /// The generation that runs or is starting.
+    /// Returns the generation that is running or starting.
     pub fn generation(&self) -> api::Generation {
         self.status.as_ref().map(|status| status.generation).unwrap_or_default()
     }
 
-    /// The next event. An error if the job ends or hangs.
+    /// Returns the next event. Fails if the job ends or hangs.
     pub async fn next(&mut self) -> Result<JobEvent> {
         let event = tokio::time::timeout(GUARD, self.events.next()).await;
         let gone = || CliError::internal("the connection closed before the job ended");
         let hangs =
             |_| CliError::internal(format!("the job did nothing for {} s", GUARD.as_secs()));
         let event = event.map_err(hangs)?.ok_or_else(gone)??;
+
         match &event {
             JobEvent::Status(status) => {
                 if status.phase.is_terminal() {
@@ -89,7 +92,7 @@ impl View {
             let is_running = self.status.as_ref().is_some_and(is_whole);
             match self.next().await? {
                 JobEvent::Step(_) if is_running => steps += 1,
-                // Not every status is of a new generation.
+                // Only a new generation resets the count, not every status update.
                 JobEvent::Status(status) if status.generation != generation => {
                     (steps, generation) = (0, status.generation);
                 }
@@ -106,6 +109,7 @@ impl View {
         let mut before = self.step.clone().ok_or_else(none)?;
         let mut decided = None;
         let mut is_running = false;
+
         loop {
             match self.next().await? {
                 JobEvent::Status(status) if status.generation > generation => {

@@ -1,4 +1,5 @@
-//! The program `docker` of `cluster env --docker`. There are no local images: every name is one in the cluster's registry.
+//! The `docker` shim that `cluster env --docker` puts on the PATH. There are no local images: every
+//! name refers to the cluster's registry.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -15,10 +16,11 @@ use crate::context::{Access, CLIENT_FILE, KEY_VARIABLE, LOGIN_FILE, cluster_dir,
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// The key with which `cluster env` was called. The shell's own `cluster` keeps its user.
+/// The variable that holds the access key that `cluster env` was called with. A separate variable
+/// lets `cluster` commands in the same shell keep their own user.
 const OWN_KEY: &str = "COHORT_DOCKER_KEY";
 
-/// What `docker` was called with.
+/// The arguments that the `docker` shim was called with.
 #[derive(Debug, Args)]
 pub struct Words {
     #[arg(last = true)]
@@ -33,10 +35,10 @@ enum Docker {
     Build {
         #[command(flatten)]
         build: Box<Build>,
-        /// KEY=VALUE for the image.
+        /// A KEY=VALUE label for the image.
         #[arg(long)]
         label: Vec<String>,
-        /// Such as linux/amd64.
+        /// The target platform, such as linux/amd64.
         #[arg(long)]
         platform: Option<String>,
         #[arg(long, hide = true)]
@@ -51,9 +53,9 @@ enum Docker {
     },
     /// Give an image another name.
     Tag { source: String, target: String },
-    /// Check that the cluster has an image: building and tagging have put it there.
+    /// Check that the cluster has an image. Building and tagging already store it there.
     Push { name: String },
-    /// Check that the cluster has an image, if its name is one in the cluster's ECR.
+    /// Check that the cluster has an image, if the name refers to the cluster's ECR.
     Pull { name: String },
     /// List the cluster's images.
     #[command(alias = "ls")]
@@ -68,7 +70,8 @@ struct List {
     get: Get,
 }
 
-/// Writes the program to a folder, and returns the variables with which a shell finds it.
+/// Writes the shim script to `bin_dir`, and returns the environment variables that a shell needs to
+/// use it.
 pub fn install(
     global: &Global,
     access: &Access,
@@ -77,6 +80,7 @@ pub fn install(
     let dir = cluster_dir(global);
     let is_known = [CLIENT_FILE, LOGIN_FILE].iter().any(|file| dir.join(file).exists());
     let dir = login_folder().filter(|_| !is_known && global.dir.is_none()).unwrap_or(dir);
+
     let mut words = vec![std::env::current_exe().or_internal("cannot find this program")?];
     for (flag, path) in [("--dir", Some(&dir)), ("--config", global.config.as_ref())] {
         let path = path.map(std::path::absolute).transpose().or_usage(flag)?;
@@ -85,11 +89,13 @@ pub fn install(
     words.extend(global.project.iter().map(|name| format!("--project={name}").into()));
     let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
     let start = shlex::try_join(words.iter().map(|word| &**word)).or_usage("--docker")?;
+
     let script = format!("#!/bin/sh\n{KEY_VARIABLE}=${OWN_KEY} exec {start} docker -- \"$@\"\n");
     let file = bin.join("docker");
     make_private_folder(bin)?;
     write_private(&file, script.as_bytes())?;
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o700)).or_usage("--docker")?;
+
     let former = std::env::var_os("PATH").unwrap_or_default();
     let others = std::env::split_paths(&former).filter(|path| path != bin);
     let paths =
@@ -102,6 +108,7 @@ pub async fn run(global: &Global, Words { words }: Words) -> Result<()> {
     // `docker image push` is `docker push`.
     let skipped = usize::from(words.first().is_some_and(|it| it == "image" || it == "buildx"));
     let words = ["docker".to_owned()].into_iter().chain(words.into_iter().skip(skipped));
+
     match Docker::parse_from(words) {
         Docker::Build { build, label, platform, network, quiet, .. } => {
             let options = label.iter().map(|it| format!("--label={it}"));
@@ -121,7 +128,7 @@ fn other(words: &[String]) -> Result<()> {
     let verb = words.first().map_or("", String::as_str);
     if verb == "login" {
         if words.iter().any(|it| it == "--password-stdin") {
-            // Otherwise the program that writes it could fail.
+            // Drain standard input, or the program that writes the password could fail.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         }
         if !words.iter().any(|it| it.contains(ACCOUNT)) {
@@ -142,11 +149,12 @@ fn other(words: &[String]) -> Result<()> {
 async fn with_registry(global: &Global, command: Docker) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
     let kept = Kept::new(&access, &client).await?;
+
     match command {
         Docker::Tag { source, target } => match kept.own(&source)? {
-            // Never Docker Hub's image of this name: its build may have failed.
+            // Never fall back to Docker Hub's image of this name, which would hide a failed build.
             Some(source) => kept.copy(&source, kept.tag(&target)?).await?,
-            // As the base of a build, a worker fetches it from its own registry.
+            // Use an external image as the base of an empty build, so that a worker fetches it.
             None => {
                 let empty = tempfile::tempdir().or_internal("cannot make a folder")?;
                 let folder = empty.path().to_owned();
@@ -156,7 +164,8 @@ async fn with_registry(global: &Global, command: Docker) -> Result<()> {
         },
         Docker::Push { name } => {
             let name = kept.tag(&name)?;
-            output::line(&format!("{}: digest: {}", name.version(), kept.find(&name).await?.0));
+            let (digest, _) = kept.find(&name).await?;
+            output::line(&format!("{}: digest: {digest}", name.version()));
         }
         Docker::Pull { name } => match kept.own(&name)?.filter(|_| name.starts_with(ACCOUNT)) {
             Some(own) => output::line(&format!("Digest: {}", kept.find(&own).await?.0)),

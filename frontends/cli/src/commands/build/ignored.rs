@@ -1,4 +1,5 @@
-//! `.dockerignore`. Unlike in `.gitignore`, every pattern begins at the top, and `!` also works in an ignored folder.
+//! Applies `.dockerignore` to a build context. Unlike in `.gitignore`, every pattern is anchored at
+//! the root, and `!` also works inside an ignored folder.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use store::Tree;
 
 use crate::error::{Context, Result};
 
-/// The patterns, and whether each is an exception.
+/// The patterns in file order, each with a flag that is `true` for a `!` exception.
 #[derive(Clone)]
 pub(super) struct Ignored(Vec<(Gitignore, bool)>);
 
@@ -18,6 +19,7 @@ impl Ignored {
         let Some(file) = files.iter().find(|file| file.exists()) else {
             return Ok(Self(Vec::new()));
         };
+
         let about = format!("cannot read `{}`", file.display());
         let text = std::fs::read_to_string(file).or_usage(about.clone())?;
         let lines = text.trim_start_matches('\u{feff}').lines().filter(|it| !it.starts_with('#'));
@@ -29,16 +31,21 @@ impl Ignored {
     }
 
     fn has(&self, path: &str) -> bool {
-        self.0.iter().rfind(|rule| matches(&rule.0, Path::new(path))).is_some_and(|rule| !rule.1)
+        let last_match = self.0.iter().rfind(|(glob, _)| matches(glob, Path::new(path)));
+        last_match.is_some_and(|(_, is_exception)| !is_exception)
     }
 
-    /// Whether nothing at or below this path is needed.
+    /// Returns whether `path` and everything below it are certain to be ignored.
     pub(super) fn has_all(&self, root: &Path, path: &Path) -> bool {
         let path = path.strip_prefix(root).unwrap_or(path);
-        self.0.iter().rev().take_while(|rule| !rule.1).any(|rule| matches(&rule.0, path))
+        self.0
+            .iter()
+            .rev()
+            .take_while(|(_, is_exception)| !is_exception)
+            .any(|(glob, _)| matches(glob, path))
     }
 
-    /// Keeps the folders above an exception.
+    /// Removes the ignored entries from `tree`, but keeps the parent folders of exceptions.
     pub(super) fn remove_from(&self, tree: &mut Tree) {
         let kept = tree.entries.keys().filter(|path| !self.has(path));
         let needed = kept.flat_map(|path| Path::new(path).ancestors()).map(Path::to_owned);
@@ -49,7 +56,8 @@ impl Ignored {
 
 fn pattern(line: &str) -> std::result::Result<Gitignore, ignore::Error> {
     let parts = line.split('/').filter(|part| !matches!(*part, "" | "."));
-    // For git, `**.log` would stay in one folder, and braces would hold alternatives.
+    // Translate to Git's syntax, where `**.log` would match only in one folder and braces would
+    // list alternatives.
     let parts = parts.map(|it| if it == "**" { it.into() } else { it.replace("**", "**/*") });
     let line = Vec::from_iter(parts).join("/").replace('{', "[{]").replace('}', "[}]");
     GitignoreBuilder::new(".").add_line(None, &format!("/{line}"))?.build()

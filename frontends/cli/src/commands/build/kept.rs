@@ -1,4 +1,4 @@
-//! The images that the cluster keeps for the caller's project.
+//! Looks up and tags the caller's project's images in the cluster's container registry.
 
 use api::ExitClass;
 use api::protocol::command::Expected;
@@ -26,7 +26,7 @@ impl<'a> Kept<'a> {
         Ok(Self { client, project: client.project().await?, address })
     }
 
-    /// The name without a host. `None`: it is that of another registry.
+    /// Parses an image name and strips its host. Returns `None` if it refers to another registry.
     pub(super) fn own(&self, name: &str) -> Result<Option<Reference>> {
         let found = Reference::parse(name).map_err(CliError::usage)?;
         let is_own = found.is_of_cluster() || found.host.as_ref() == Some(&self.address);
@@ -34,7 +34,7 @@ impl<'a> Kept<'a> {
         Ok(is_own.then_some(Reference { host: None, repository, ..found }))
     }
 
-    /// A name that an image can get.
+    /// Parses a name that an image in this project can be tagged with.
     pub(super) fn tag(&self, name: &str) -> Result<Reference> {
         let can_get =
             |it: &Reference| it.digest.is_none() && !it.repository.contains(full_name::MARK);
@@ -42,11 +42,12 @@ impl<'a> Kept<'a> {
         self.own(name)?.filter(can_get).ok_or_else(|| CliError::usage(text))
     }
 
-    /// An image with its digest.
+    /// Returns an image's digest and its stored description.
     pub(super) async fn find(&self, name: &Reference) -> Result<(String, Stored)> {
         let id = record_name(&self.project, &name.repository).map_err(CliError::usage)?;
         let record = self.client.record::<Image>(id.as_str()).await.optional()?;
         let record = record.filter(|it| it.project() == self.project);
+
         let found = record.as_ref().and_then(|it| it.status.find(name.version()));
         let text = format!("the cluster keeps no image `{name}`: build it first");
         let (digest, image) = found.ok_or_else(|| CliError::new(ExitClass::NotFound, text))?;
@@ -57,6 +58,7 @@ impl<'a> Kept<'a> {
     pub(super) async fn copy(&self, source: &Reference, target: Reference) -> Result<()> {
         let (digest, mut image) = self.find(source).await?;
         image.tags = [target.version().to_owned()].into();
+
         let id = record_name(&self.project, &target.repository).map_err(CliError::usage)?;
         let edit = Some(Edit::Put { digest, image, hosts: vec![self.address.clone()] });
         let spec = RepositorySpec { repository: target.repository, edit };

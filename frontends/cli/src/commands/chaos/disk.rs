@@ -1,4 +1,4 @@
-//! Fills a disk with a file of limited size.
+//! The `fill-disk` fault of `cluster chaos`: takes up disk space with a file of limited size.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -23,7 +23,7 @@ impl Filling {
     /// Creates the file, which can grow to `bytes_max`.
     pub fn begin(folder: &Path, bytes_max: u64) -> Result<Self> {
         let pid = std::process::id();
-        // Several of them may exist at the same time.
+        // Find an unused name, because several filler files may exist at the same time.
         for number in 0u32.. {
             let path = folder.join(format!("cohort-chaos-{pid}-{number}.fill"));
             match File::options().write(true).create_new(true).open(&path) {
@@ -51,8 +51,9 @@ impl Filling {
             chunk.chunks_exact_mut(8).for_each(|eight| {
                 eight.copy_from_slice(&self.random.bits().to_le_bytes());
             });
+
             let length = (self.left).min(CHUNK as u64);
-            // The disk is full, as intended. After any other error the file stays as it is.
+            // A full disk is the goal. Any other error also just leaves the file as it is.
             let Ok(written) = self.file.write(&chunk[..length as usize]) else { return };
             if written == 0 {
                 return;
@@ -85,8 +86,10 @@ mod tests {
         let mut first = Filling::begin(folder.path(), bytes).expect("writable");
         let second = Filling::begin(folder.path(), bytes).expect("another name");
         assert_ne!(first.path, second.path);
+
         first.fill().await;
         assert_eq!(std::fs::metadata(&first.path).expect("there").len(), bytes);
+
         drop((first, second));
         assert_eq!(std::fs::read_dir(folder.path()).expect("there").count(), 0);
     }

@@ -1,5 +1,5 @@
-//! The job of `cluster chaos`. Its states are shown while faults are injected, and a summary at
-//! the end.
+//! Selects and watches the job that `cluster chaos` targets. Formats its status changes during the
+//! run, and prints a summary at the end.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::output;
 /// Pause between two attempts to follow the job while the cluster has no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Finds the job that gets the faults: the named one, or the only one that has not ended.
+/// Returns the named job, or else the only unfinished job.
 pub async fn choose(client: &ClusterClient, name: Option<&str>) -> Result<JobRecord> {
     if let Some(name) = name {
         let (_, job) = client.job(name).await?;
@@ -28,6 +28,7 @@ pub async fn choose(client: &ClusterClient, name: Option<&str>) -> Result<JobRec
         }
         return Ok(job);
     }
+
     let filter = vec![Condition::new("ended", Operator::Equal, serde_json::Value::Null)];
     let mut going: Vec<JobRecord> = client.records(api::records::KIND_JOB, filter).await?;
     match (going.pop(), going.as_slice()) {
@@ -43,7 +44,7 @@ pub async fn choose(client: &ClusterClient, name: Option<&str>) -> Result<JobRec
     }
 }
 
-/// Follows the states of a job.
+/// Follows the status changes of a job.
 pub struct Watch {
     client: ClusterClient,
     name: Name,
@@ -53,7 +54,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Follows a job.
+    /// Creates a watcher for the job `name`.
     pub fn new(client: &ClusterClient, name: &Name) -> Self {
         Self { client: client.clone(), name: name.clone(), events: None, told: None }
     }
@@ -69,6 +70,7 @@ impl Watch {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             };
+
             match events.next().await {
                 Some(Ok(JobEvent::Status(status))) => {
                     let shown = (status.phase, status.generation, status.gang.len());
@@ -94,7 +96,7 @@ impl Watch {
     }
 }
 
-/// "job is running, generation 2, 4 ranks".
+/// Formats a line such as "job is running, generation 2, 4 ranks".
 pub fn line(status: &JobStatus) -> String {
     let ranks = output::count(status.gang.len(), "rank");
     let reason = match status.phase {
@@ -104,7 +106,7 @@ pub fn line(status: &JobStatus) -> String {
     format!("job is {}, generation {}, {ranks}{reason}", status.phase, status.generation.0)
 }
 
-/// The summary of the job as a JSON document.
+/// Returns the job's summary as JSON.
 pub fn document(job: &JobRecord) -> serde_json::Value {
     let status = &job.status;
     serde_json::json!({

@@ -14,22 +14,21 @@ use std::process::{Command, Stdio};
 use crate::error::{CliError, Context, Result};
 use crate::processes::Process;
 
-/// How often to try to take a link up again.
+/// How many times to try to bring a link back up.
 const UP_TRIES: u32 = 3;
 
 /// Runs `ip` in a namespace and returns its output.
 type Ip = Box<dyn Fn(&[&str]) -> Result<String> + Send>;
 
-/// A cut network. When this is dropped, the links go up again.
+/// A network outage in progress. Dropping it brings the links back up.
 pub struct Cut {
     ip: Ip,
     links: Vec<Link>,
 }
 
-/// A link that is down.
 struct Link {
     name: String,
-    /// What the link loses: arguments of `ip` that restore it.
+    /// The `ip` commands that restore the link's addresses and routes.
     lost: Vec<String>,
 }
 
@@ -42,18 +41,19 @@ fn namespace_of(process: &str) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{process}/ns/net")).ok()
 }
 
-/// Whether the network namespace of a process is neither that of this process nor that of the host.
-/// If this process runs in a namespace itself, it must not cut off the host.
+/// Returns whether a process's network namespace differs from both ours and the host's. The second
+/// check protects the host when this process itself runs in a namespace.
 pub fn is_apart(process: &Process) -> bool {
     let theirs = namespace(process);
     theirs.is_some() && theirs != namespace_of("self") && theirs != namespace_of("1")
 }
 
-/// Says what this host lacks to cut a network, if anything.
+/// Returns the reason why this host cannot cut a network, if there is one.
 pub fn lacking() -> Option<&'static str> {
     if !nix::unistd::geteuid().is_root() {
         return Some("this needs root");
     }
+
     let has = |program: &str| {
         let mut version = Command::new(program);
         version.arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
@@ -66,17 +66,19 @@ impl Cut {
     pub fn begin(process: &Process) -> Result<Self> {
         let of = format!("/proc/{}", process.pid);
         let failed = format!("cannot read the network of process {}", process.pid);
-        // Stays open until the links are up again. Otherwise the namespace could end with its
+        // Keep the namespace open until the links are up again, or it could disappear with its
         // worker.
         let namespace = File::open(format!("{of}/ns/net")).or_internal(&failed)?;
         let table = fs::read_to_string(format!("{of}/net/dev")).or_internal(&failed)?;
-        // Two lines of header, then `name: counters`.
+
+        // The file has two header lines, followed by `name: counters` lines.
         let names = table.lines().skip(2).filter_map(|line| line.split(':').next());
         let names: Vec<&str> = names.map(str::trim).filter(|name| *name != "lo").collect();
         if names.is_empty() {
             let text = format!("the network namespace of process {} has no link", process.pid);
             return Err(CliError::internal(text));
         }
+
         let families: &[&str] = match fs::exists(format!("{of}/net/if_inet6")) {
             Ok(true) => &["-4", "-6"],
             _ => &["-4"],
@@ -88,7 +90,7 @@ impl Cut {
         let mut cut = Self { ip, links: Vec::new() };
         for name in names {
             let lost = lost_with(&cut.ip, name, families)?;
-            // This comes before the command, because a command that fails may still have an effect.
+            // Record the link first, because even a failing command may take it down.
             cut.links.push(Link { name: (*name).to_owned(), lost });
             (cut.ip)(&["link", "set", "dev", name, "down"])?;
         }
@@ -96,7 +98,8 @@ impl Cut {
     }
 }
 
-/// Finds what a link loses when it goes down and does not get back automatically.
+/// Returns the `ip` commands that restore the addresses and routes that a link permanently loses
+/// when it goes down.
 fn lost_with(ip: &Ip, name: &str, families: &[&str]) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     for family in families {
@@ -111,6 +114,7 @@ fn lost_with(ip: &Ip, name: &str, families: &[&str]) -> Result<Vec<String>> {
                 addresses.map(|address| format!("-6 address replace {address} dev {name} nodad")),
             );
         }
+
         let shown = ip(&[family, "route", "show", "dev", name])?;
         // The kernel restores its own routes, and routers announce theirs again.
         let is_ours =
@@ -130,11 +134,13 @@ fn run_ip(namespace: &File, arguments: &[&str]) -> Result<String> {
     let failed = |why: String| {
         CliError::internal(format!("`ip {}` failed in the namespace: {why}", arguments.join(" ")))
     };
+
     let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={path}")).arg("ip").args(arguments).stdin(Stdio::null());
-    // Its own process group, so that Ctrl-C does not end it half-way.
+    // Use a separate process group, so that Ctrl-C does not interrupt `ip` halfway.
     command.process_group(0);
+
     let ended = command.output().map_err(|e| failed(e.to_string()))?;
     if !ended.status.success() {
         return Err(failed(String::from_utf8_lossy(&ended.stderr).trim().to_owned()));
@@ -147,12 +153,14 @@ impl Drop for Cut {
         let mut errors = Vec::new();
         for Link { name, .. } in &self.links {
             let mut tries = (0..UP_TRIES).map(|_| (self.ip)(&["link", "set", "dev", name, "up"]));
+            // Stop at the first success. If every attempt fails, keep the last error.
             let failed = tries.try_fold(None, |_, tried| match tried {
                 Ok(_) => Err(()),
                 Err(error) => Ok(Some(error)),
             });
             errors.extend(failed.ok().flatten());
         }
+
         // A route may need another one that comes later, for example the one to its gateway. As
         // long as some commands succeed, the failed ones are tried again.
         let mut left: Vec<&String> = self.links.iter().flat_map(|link| &link.lost).collect();
@@ -170,8 +178,9 @@ impl Drop for Cut {
                 break;
             }
         }
+
         for error in errors {
-            // Must not panic if the terminal has closed.
+            // Unlike `eprintln!`, this does not panic if the terminal has closed.
             let _ = writeln!(std::io::stderr(), "error: {error}");
         }
     }
@@ -189,7 +198,7 @@ mod tests {
     #[derive(Default)]
     struct Network {
         is_down: bool,
-        /// Its addresses and routes, as the commands that set them.
+        /// The link's addresses and routes, as the commands that set them.
         has: BTreeSet<&'static str>,
         /// A command that is interrupted once, after it has had its effect.
         interrupted: Option<&'static str>,
@@ -249,6 +258,7 @@ mod tests {
                     ""
                 }
             };
+
             if self.interrupted.take_if(|one| *one == words).is_some() {
                 return refused("ended by a signal");
             }
@@ -265,9 +275,11 @@ mod tests {
             network.lock().expect("no panic").interrupted = interrupted;
             let shared = network.clone();
             let ip = move |words: &[&str]| shared.lock().expect("no panic").call(&words.join(" "));
+
             let cut = Cut::take_down(Box::new(ip), &["eth0"], &["-4", "-6"]);
             assert_eq!(cut.is_ok(), interrupted != Some("link set dev eth0 down"));
             assert_eq!(network.lock().expect("no panic").is_down, cut.is_ok());
+
             drop(cut);
             let network = network.lock().expect("no panic");
             assert!(!network.is_down);
@@ -275,16 +287,18 @@ mod tests {
         }
     }
 
-    /// A process in a network namespace of its own, if one can be created here.
+    /// Spawns a process in a new network namespace. Returns `None` if this host cannot create one.
     fn apart() -> Option<(Child, Process)> {
         if let Some(why) = lacking() {
             eprintln!("SKIPPED: {why}");
             return None;
         }
+
         let mut unshare = Command::new("unshare");
         unshare.args(["--net", "cat"]).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut child = unshare.spawn().ok()?;
         let process = Process::of(nix::unistd::Pid::from_raw(child.id() as i32))?;
+
         while !is_apart(&process) {
             if child.try_wait().expect("a child").is_some() {
                 eprintln!("SKIPPED: no network namespace can be created here");
@@ -300,6 +314,7 @@ mod tests {
         let Some((mut child, process)) = apart() else { return };
         let namespace = File::open(format!("/proc/{}/ns/net", process.pid)).expect("it runs");
         let ip = |words: &str| run_ip(&namespace, &words.split_whitespace().collect::<Vec<_>>());
+
         if ip("link add v0 type veth peer name v1").is_err() {
             eprintln!("SKIPPED: this kernel cannot create links");
         } else {
@@ -314,18 +329,22 @@ mod tests {
             ] {
                 ip(words).expect(words);
             }
+
             let shown = || {
                 ["-4 route show", "-6 route show default", "-o address show dev v0 scope global"]
                     .map(|words| ip(words).expect(words))
             };
             let before = shown();
             assert!(before[1].contains("fd00:9::1") && before[2].contains("fd00:9::2"));
+
             let cut = Cut::begin(&process).expect("it goes down");
             assert_eq!(shown()[0], "");
             assert!(ip("-o link show v0").expect("shown").contains("state DOWN"));
+
             drop(cut);
             assert_eq!(shown(), before);
         }
+
         child.kill().expect("it runs");
         child.wait().expect("it ends");
     }

@@ -12,7 +12,7 @@ mod strike;
 use crate::args::{ChaosCommand, Global};
 use crate::error::Result;
 
-/// Runs one of its commands.
+/// Runs a `cluster chaos` subcommand.
 pub async fn run(global: &Global, command: ChaosCommand) -> Result<()> {
     match command {
         ChaosCommand::Run(args) => run::run(global, &args).await,

@@ -10,14 +10,14 @@ use crate::args::{ChaosReplay, Costs, Global, Scale};
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// Largest trace file: beyond any published one.
+/// The size limit for a trace file, which is above that of any published trace.
 const TRACE_BYTES_MAX: u64 = 64 << 20;
-/// A trace up to this long is replayed at true scale unless told otherwise.
+/// By default, a trace up to this length is replayed with real processes instead of simulated.
 const TRUE_SCALE_MAX: Duration = Duration::from_secs(600);
-/// Nodes of a replay at true scale unless told otherwise: what a small machine can run.
+/// The default node limit for a replay with real processes, chosen to fit a small machine.
 const NODES_DEFAULT: u32 = 4;
 
-/// Reads the trace, and replays it one way or the other.
+/// Reads the trace, and either simulates it or replays it with real processes.
 pub async fn replay(global: &Global, args: &ChaosReplay) -> Result<()> {
     let speed = args.speed.unwrap_or(1.0);
     if !(speed.is_finite() && speed > 0.0) {
@@ -27,6 +27,7 @@ pub async fn replay(global: &Global, args: &ChaosReplay) -> Result<()> {
     if let Some(span) = args.costs.checkpoint.filter(|span| span.0 < Duration::from_secs(1)) {
         return Err(CliError::usage(format!("--checkpoint {span}: expected at least 1s")));
     }
+
     let trace = read(&args.trace)?;
     let takes_ms = trace.end_ms() as f64 / speed;
     let by_length =
@@ -34,6 +35,7 @@ pub async fn replay(global: &Global, args: &ChaosReplay) -> Result<()> {
     let asked = args.scale.or(args.simulate.then_some(Scale::Simulate));
     let scale = asked.unwrap_or(by_length);
     refuse_unused(args, scale, asked.is_some())?;
+
     match scale {
         Scale::Simulate => {
             let trace = args.max_nodes.map_or_else(|| trace.clone(), |max| trace.scaled_to(max));
@@ -50,12 +52,13 @@ pub async fn replay(global: &Global, args: &ChaosReplay) -> Result<()> {
     }
 }
 
-/// Refuses options that have no effect at this scale, because the user expects one.
+/// Rejects flags that would be silently ignored in this mode.
 fn refuse_unused(args: &ChaosReplay, scale: Scale, is_asked: bool) -> Result<()> {
     let costs = &args.costs;
     let given = |options: &[(&'static str, bool)]| -> Vec<&'static str> {
         options.iter().filter(|(_, given)| *given).map(|(name, _)| *name).collect()
     };
+
     let (idle, this, other) = match scale {
         Scale::Simulate => (
             given(&[
@@ -81,9 +84,11 @@ fn refuse_unused(args: &ChaosReplay, scale: Scale, is_asked: bool) -> Result<()>
             "simulate",
         ),
     };
+
     if idle.is_empty() {
         return Ok(());
     }
+
     let why = if is_asked { "" } else { ", which a trace of this length gets by default" };
     let text =
         format!("{}: for --scale {other} only, and this is --scale {this}{why}", idle.join(", "));
@@ -98,11 +103,12 @@ fn read(path: &Path) -> Result<Trace> {
         let limit = output::bytes(TRACE_BYTES_MAX);
         return Err(unreadable(format!("it has {} bytes, at most {limit}", metadata.len())));
     }
+
     let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
     Trace::parse(&text).map_err(|e| CliError::usage(format!("`{}`: {e}", path.display())))
 }
 
-/// The rows of the table, Cohort's with the given costs.
+/// Returns the policies to compare, with the overrides from `costs` applied.
 fn policies(costs: &Costs) -> Vec<Policy> {
     let mut policies = classes();
     for policy in &mut policies {
@@ -111,10 +117,12 @@ fn policies(costs: &Costs) -> Vec<Policy> {
                 *field = span.0;
             }
         };
+
         set(&mut policy.step, &costs.step);
         if !policy.name.starts_with("cohort") {
             continue;
         }
+
         set(&mut policy.detect, &costs.detect);
         set(&mut policy.shrink, &costs.shrink);
         set(&mut policy.grow, &costs.grow);
@@ -131,6 +139,7 @@ fn show(global: &Global, path: &Path, trace: &Trace, policies: &[Policy]) {
     let is = trace.statistics();
     let outcomes: Vec<_> =
         policies.iter().map(|policy| (policy, simulate(trace, policy))).collect();
+
     if global.json {
         let rows: Vec<_> = outcomes
             .iter()
@@ -143,6 +152,7 @@ fn show(global: &Global, path: &Path, trace: &Trace, policies: &[Policy]) {
         output::json(&serde_json::json!({ "trace": path, "statistics": is, "policies": rows }));
         return;
     }
+
     output::line(&format!(
         "{}: {:.1} h, {:.1} of {} nodes on average, {:.2} drops per hour, without nodes {:.0} % of \
          the time",
@@ -153,6 +163,7 @@ fn show(global: &Global, path: &Path, trace: &Trace, policies: &[Policy]) {
         is.drops as f64 / is.hours,
         is.zero * 100.0
     ));
+
     let rows = outcomes.iter().map(|(policy, outcome)| {
         let share = |seconds: f64| match outcome.available > 0.0 {
             true => format!("{:.2} %", seconds / outcome.available * 100.0),

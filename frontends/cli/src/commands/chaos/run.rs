@@ -28,15 +28,17 @@ const EVERY_MIN: Duration = Duration::from_millis(10);
 /// How long to wait at the end for the status of the job.
 const LAST_LOOK: Duration = Duration::from_secs(30);
 
-/// Makes a plan and carries it out.
+/// Generates a fault plan and executes it.
 pub async fn run(global: &Global, args: &ChaosRun) -> Result<()> {
     if args.every.0 < EVERY_MIN {
         return Err(CliError::usage(format!("--every {}: expected at least 10ms", args.every)));
     }
+
     // From now on, Ctrl-C does not end the process at once, because faults must be undone first.
     let mut signals = Signals::new()?;
     let (access, store, client) = Access::connected(global).await?;
     let job = job::choose(&client, args.job.as_deref()).await?;
+
     let roles = Roles::find(&access.coordinators, access.pid);
     let scene = Scene {
         job: job.spec.name.clone(),
@@ -48,16 +50,19 @@ pub async fn run(global: &Global, args: &ChaosRun) -> Result<()> {
         claims: Claims::default(),
         killed: Mutex::default(),
     };
+
     for kind in &args.faults {
         if let Some((why, hint)) = obstacle(*kind, args, &scene, &roles) {
             return Err(CliError::usage(format!("--faults {kind}: {why}")).with_hint(hint));
         }
     }
+
     let plan = plan(args, &job, &roles);
     announce(global, args, &plan);
     if args.dry_run {
         return Ok(());
     }
+
     let mut run = Run {
         global,
         scene,
@@ -68,11 +73,13 @@ pub async fn run(global: &Global, args: &ChaosRun) -> Result<()> {
         struck: 0,
         missed: 0,
     };
+
     let ended = tokio::select! {
         ended = run.all(&plan, args.duration.0) => Some(ended),
         () = signals.wait() => None,
     };
     run.undo().await;
+
     let (struck, missed) = (run.struck, run.missed);
     match ended {
         None => {
@@ -85,9 +92,11 @@ pub async fn run(global: &Global, args: &ChaosRun) -> Result<()> {
         }
         Some(ended) => ended?,
     }
+
     let look = tokio::time::timeout(LAST_LOOK, client.job(&job.spec.name));
     let late = |_| CliError::internal("no coordinator answers, so the state of the job is unknown");
     let (_, job) = signals.or_exit(look).await.map_err(late)??;
+
     if global.json {
         let mut document = job::document(&job);
         document["event"] = "end".into();
@@ -101,6 +110,7 @@ pub async fn run(global: &Global, args: &ChaosRun) -> Result<()> {
         ));
         job::show(&job);
     }
+
     match job.status.phase {
         Phase::Failed => {
             outcome(job.spec.name.as_str(), &job.status).map_err(CliError::told_by_result)
@@ -136,7 +146,8 @@ fn announce(global: &Global, args: &ChaosRun, plan: &Plan) {
     output::result(global, &document, &text);
 }
 
-/// Why a kind of fault cannot be injected here, and what to do about it.
+/// Returns the reason why this kind of fault cannot be injected here, with a hint. Returns `None`
+/// if it can be.
 fn obstacle(
     kind: FaultKind,
     args: &ChaosRun,
@@ -206,7 +217,7 @@ fn obstacle(
     Some((why.to_owned(), hint))
 }
 
-/// The addresses of the server of an S3 store, if they are loopback addresses.
+/// Returns the addresses of the S3 server, if they are loopback addresses.
 fn store_server(store: &StoreSection) -> Vec<SocketAddr> {
     let endpoint = store.s3.endpoint.split_once("://").map_or("", |(_, rest)| rest);
     let place = endpoint.split('/').next().unwrap_or_default();
@@ -214,18 +225,19 @@ fn store_server(store: &StoreSection) -> Vec<SocketAddr> {
         Some(port) => vec![format!("127.0.0.1{port}"), format!("[::1]{port}")],
         None => vec![place.to_owned()],
     };
+
     let addresses = places.iter().filter_map(|place| place.parse::<SocketAddr>().ok());
     let is_used = store.uri.starts_with("s3://");
     addresses.filter(|address| is_used && address.ip().is_loopback()).collect()
 }
 
-/// A plan that is being carried out.
+/// The state of a fault plan that is being executed.
 struct Run<'a> {
     global: &'a Global,
     scene: Scene,
     watch: Watch,
     started: Instant,
-    /// Faults with a limited duration.
+    /// The tasks that undo the faults with a limited duration.
     begun: JoinSet<()>,
     /// Faults that last until the end of the run.
     kept: Vec<Held>,
@@ -246,7 +258,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Prints an event, as a document or as text. An error ends the run.
+    /// Prints an event as JSON or as text. An error ends the run.
     fn say(&self, document: serde_json::Value, text: &str) -> Result<()> {
         match self.global.json {
             true => output::try_line(&document.to_string()),
@@ -265,6 +277,7 @@ impl Run<'_> {
                 status = self.watch.status() => status,
                 () = tokio::time::sleep_until(until) => return Ok(true),
             };
+
             let seconds = self.started.elapsed().as_secs_f64();
             let document = json!({
                 "event": "job", "at_ms": (seconds * 1e3) as u64, "phase": status.phase,
@@ -295,6 +308,7 @@ impl Run<'_> {
                 (None, Some(why))
             }
         };
+
         let document = json!({
             "event": "fault", "strike": strike, "pid": pid.map(nix::unistd::Pid::as_raw),
             "missed": missed,
@@ -326,6 +340,7 @@ mod tests {
             let found = store_server(&store);
             found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
+
         assert_eq!(at("http://127.0.0.1:9000", "s3://b"), "127.0.0.1:9000");
         assert_eq!(at("http://127.0.0.1:9000/x", "s3://b/c"), "127.0.0.1:9000");
         assert_eq!(at("http://localhost:9000", "s3://b"), "127.0.0.1:9000 [::1]:9000");

@@ -1,5 +1,5 @@
-//! Replays a trace with real processes: a coordinator, and one worker with one slot per node. Workers
-//! are killed and started as the trace says while an elastic job runs.
+//! Replays a spot trace with real processes: a coordinator, and a single-slot worker for each node.
+//! While an elastic job runs, workers are killed and started according to the trace.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -33,11 +33,11 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// Time limit for the coordinator to start, and for the job to stop.
 const GUARD: Duration = Duration::from_secs(60);
-/// Between two attempts to reach the coordinator that is starting.
+/// The pause between attempts to reach the coordinator, or to remove the temporary folder.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Attempts to remove the folder.
+/// How many times to try to remove the temporary folder.
 const REMOVALS_MAX: u32 = 40;
-/// As long as a trace may be.
+/// Ten years, which is also the length limit of a trace.
 const LONGEST: Duration = Duration::from_secs(10 * 366 * 86_400);
 
 /// Runs a job on nodes that come and go, and reports how their time was used.
@@ -48,21 +48,25 @@ pub async fn replay(global: &Global, args: &ChaosReplay, trace: &Trace) -> Resul
         let text = format!("--speed {speed}: the trace would take more than ten years");
         return Err(CliError::usage(text));
     }
+
     // The job is checked first, so that an invalid one leaves no folder behind.
     let peak = trace.statistics().peak;
     let given = match args.job.clone() {
         Some(path) => Some(load_job(global, &JobFile { path, overrides: overrides(peak) }).await?),
         None => None,
     };
+
     let mut signals = Signals::new()?;
     let folder = tempfile::Builder::new().prefix("cohort-replay-").tempdir();
     let folder = folder.or_internal("cannot create a temporary folder")?.keep();
     make_private_folder(&folder)?;
+
     let ended = tokio::select! {
         ended = replay_in(global, args, given, trace, &folder) => Some(ended),
         () = signals.wait() => None,
     };
-    // All processes have ended with the future that held them.
+
+    // Dropping the replay future has killed all of its processes.
     let kept = match &ended {
         Some(Err(_)) => Some(folder.as_path()),
         _ => {
@@ -91,10 +95,12 @@ async fn replay_in(
         None => load_job(global, &light_job(folder, trace.statistics().peak)?).await?,
     };
     let speed = args.speed.unwrap_or(1.0);
+
     let (config_file, access) = configure(folder)?;
     let mut coordinator = start(&config_file, folder, "coordinator", &["coordinator"])?;
     let client = connect(&access, &mut coordinator).await?;
     client.submit(&spec).await?;
+
     let mut nodes = Nodes {
         config_file,
         folder: folder.to_owned(),
@@ -105,6 +111,7 @@ async fn replay_in(
         random: Random::new(args.seed.unwrap_or(1)),
         notice: args.notice.map(|span| span.0),
     };
+
     let mut watch = Watch::new(&client, &spec.name);
     let begun = Instant::now();
     let at = |milliseconds: u64| begun + Duration::from_secs_f64(milliseconds as f64 / 1e3 / speed);
@@ -118,9 +125,11 @@ async fn replay_in(
         let fields = serde_json::json!({ "event": "nodes", "nodes": count });
         tell(global, begun, &format!("{count} nodes"), fields)?;
     }
+
     if !has_ended {
         has_ended = wait(global, begun, at(trace.end_ms()), &mut watch, &mut nodes).await?;
     }
+
     let node_seconds = nodes.node_seconds_until(Instant::now());
     if !has_ended {
         client.stop::<JobSpec>(KIND_JOB, spec.name.as_str()).await?;
@@ -128,6 +137,7 @@ async fn replay_in(
     let late = |_| CliError::internal(format!("the job did not stop within {GUARD:?}"));
     let job = tokio::time::timeout(GUARD, watch.end()).await.map_err(late)??;
     nodes.kill_all().await;
+
     conclude(global, &job, node_seconds)?;
     match job.status.phase {
         Phase::Failed => {
@@ -137,7 +147,7 @@ async fn replay_in(
     }
 }
 
-/// Prints the job's changes until a time. Returns true if the job has ended.
+/// Prints the job's status changes until `deadline`. Returns `true` if the job has ended.
 async fn wait(
     global: &Global,
     begun: Instant,
@@ -152,6 +162,7 @@ async fn wait(
             failed = nodes.failed() => return Err(failed),
             status = watch.status() => status,
         };
+
         let fields = serde_json::json!({
             "event": "job", "phase": status.phase, "generation": status.generation,
             "ranks": status.gang.len(),
@@ -173,11 +184,12 @@ fn tell(global: &Global, begun: Instant, text: &str, mut fields: serde_json::Val
     output::try_line(&format!("{seconds:8.3} s  {text}"))
 }
 
-/// Prints the job's goodput, and that of the nodes, which also counts their time without a rank.
+/// Prints the job's goodput, and the nodes' goodput, which also counts node time without a rank.
 fn conclude(global: &Global, job: &JobRecord, node_seconds: f64) -> Result<()> {
     let book = &job.status.goodput;
     let good = (book.useful_ms + book.communication_ms) as f64 / 1e3;
     let goodput = (node_seconds > 0.0).then(|| good / node_seconds);
+
     if global.json {
         let mut document = job::document(job);
         document["event"] = "end".into();
@@ -185,13 +197,14 @@ fn conclude(global: &Global, job: &JobRecord, node_seconds: f64) -> Result<()> {
         document["goodput_of_nodes"] = goodput.into();
         return output::try_line(&document.to_string());
     }
+
     job::show(job);
     output::try_line("")?;
     let part = goodput.map_or_else(|| "-".into(), |part| format!("{part:.3}"));
     output::try_line(&format!("goodput of the nodes: {part} of {node_seconds:.1} node-seconds"))
 }
 
-/// What a replay changes of its job: any number of ranks up to `peak`, and no end of its own.
+/// Returns the overrides that make a job elastic up to `peak` ranks and keep it from ending early.
 fn overrides(peak: u32) -> Vec<String> {
     vec![
         format!("resources.ranks={{ min = 1, max = {peak} }}"),
@@ -201,8 +214,8 @@ fn overrides(peak: u32) -> Vec<String> {
     ]
 }
 
-/// Writes the job of a transformer with half a million weights. In a smaller one, communication would
-/// take much of each step.
+/// Writes the default job file: a transformer with half a million weights. With a smaller model,
+/// communication would take up much of each step.
 fn light_job(folder: &Path, peak: u32) -> Result<JobFile> {
     let text: String = (0..400)
         .map(|line| {
@@ -213,20 +226,24 @@ fn light_job(folder: &Path, peak: u32) -> Result<JobFile> {
          [channels]\ntrain = { uri = \"file://text.txt\" }\n\
          [hyperparameters]\nlayers = 2\nwidth = 128\nheads = 4\nsequence_length = 128\n\
          [batch]\nglobal = 32\n[checkpoint]\nevery_steps = 50\n[stop]\nmax_steps = 1\n";
+
     let path = folder.join("job.toml");
     let written =
         std::fs::write(folder.join("text.txt"), text).and_then(|()| std::fs::write(&path, job));
     written.map_err(|e| CliError::usage(format!("cannot write to `{}`: {e}", folder.display())))?;
+
     let mut overrides = overrides(peak);
     overrides.push(format!("batch.lanes={}", peak.next_power_of_two().max(8)));
     Ok(JobFile { path, overrides })
 }
 
-/// cluster.toml of one coordinator on a free port of loopback, and how to reach it.
+/// Writes a cluster.toml for one coordinator on a free loopback port. Returns its path and the
+/// connection settings.
 fn configure(folder: &Path) -> Result<(PathBuf, Access)> {
     let free = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let address = free.and_then(|listener| listener.local_addr()).or_internal("no port is free")?;
     let address = Address::from(address);
+
     let mut config = ClusterConfig::default();
     config.cluster.dir = folder.join("cluster");
     config.cluster.token_file = folder.join("token");
@@ -236,11 +253,13 @@ fn configure(folder: &Path) -> Result<(PathBuf, Access)> {
     config.http.listen.set_port(0);
     config.store.uri = format!("file://{}", folder.join("store").display());
     ensure_token(&config.cluster.token_file)?;
+
     let path = folder.join("cluster.toml");
     let text = toml::to_string(&config)
         .map_err(|e| CliError::internal(format!("cannot write a configuration: {e}")))?;
     std::fs::write(&path, text)
         .map_err(|e| CliError::usage(format!("cannot write `{}`: {e}", path.display())))?;
+
     let access = Access {
         coordinators: vec![address],
         tls: TlsSection::default(),
@@ -253,13 +272,15 @@ fn configure(folder: &Path) -> Result<(PathBuf, Access)> {
     Ok((path, access))
 }
 
-/// One role as a process of its own, killed when dropped; what it prints goes to a file.
+/// Spawns `cluster` with `arguments`, sending its standard error to a log file. The process is
+/// killed when the handle is dropped.
 fn start(config: &Path, folder: &Path, log: &str, arguments: &[&str]) -> Result<Child> {
     let failed = |e: std::io::Error| {
         CliError::internal(format!("cannot start `cluster {}`: {e}", arguments.join(" ")))
     };
     let program = std::env::current_exe().map_err(failed)?;
     let errors = File::create(folder.join(format!("{log}.log"))).map_err(failed)?;
+
     let mut command = Command::new(program);
     command
         .args(arguments)
@@ -272,12 +293,12 @@ fn start(config: &Path, folder: &Path, log: &str, arguments: &[&str]) -> Result<
         // Ctrl-C must reach the replay only.
         .process_group(0)
         .kill_on_drop(true)
-        // For the case that the replay is killed and drops nothing.
+        // Also end the child if the replay is killed, in which case no destructor runs.
         .env(DIES_WITH, std::process::id().to_string());
     command.spawn().map_err(failed)
 }
 
-/// Waits until the coordinator leads.
+/// Waits until the coordinator is the leader, and returns a client for it.
 async fn connect(access: &Access, coordinator: &mut Child) -> Result<ClusterClient> {
     let reach = async {
         loop {
@@ -289,6 +310,7 @@ async fn connect(access: &Access, coordinator: &mut Child) -> Result<ClusterClie
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
+
     tokio::select! {
         reached = tokio::time::timeout(GUARD, reach) => {
             reached.map_err(|_| CliError::internal("the coordinator did not become the leader"))
@@ -300,16 +322,16 @@ async fn connect(access: &Access, coordinator: &mut Child) -> Result<ClusterClie
     }
 }
 
-/// The workers that stand for nodes.
+/// The worker processes that play the trace's nodes.
 struct Nodes {
     config_file: PathBuf,
     folder: PathBuf,
-    /// By number; with when each started.
+    /// Each running worker and its start time, by node number.
     living: BTreeMap<u32, (Child, Instant)>,
-    /// Told to leave, and here until they have.
+    /// The workers that have received a preemption notice.
     leaving: Vec<Leaving>,
     started: u32,
-    /// Of those that are gone.
+    /// The total lifetime of the nodes that were killed without notice.
     node_seconds: f64,
     random: Random,
     notice: Option<Duration>,
@@ -320,6 +342,7 @@ impl Nodes {
         while self.living.len() > count as usize {
             self.lose_one().await;
         }
+
         while self.living.len() < count as usize {
             self.started += 1;
             let name = format!("n{}", self.started);
@@ -330,7 +353,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Kills one of them, or tells it to leave and kills it after the time of notice.
+    /// Kills a random node. With a notice period, sends SIGTERM first and kills the node when the
+    /// period is over.
     async fn lose_one(&mut self) {
         let numbers: Vec<u32> = self.living.keys().copied().collect();
         let chosen = self.random.choose(&numbers).and_then(|number| self.living.remove(number));
@@ -340,6 +364,7 @@ impl Nodes {
             self.node_seconds += since.elapsed().as_secs_f64();
             return;
         };
+
         // The id cannot have been reused, because the process was not waited for.
         let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
         let left = Arc::new(OnceLock::new());
@@ -348,13 +373,13 @@ impl Nodes {
             if tokio::time::timeout(notice, child.wait()).await.is_err() {
                 let _ = child.kill().await;
             }
-            // Nobody else sets it.
+            // This cannot fail, because only this task sets the cell.
             let _ = mark.set(Instant::now());
         });
         self.leaving.push(Leaving { since, left, kill });
     }
 
-    /// Waits until one ends that nobody has killed.
+    /// Waits until a worker exits without having been preempted.
     async fn failed(&mut self) -> CliError {
         let waits = self
             .living
@@ -364,6 +389,7 @@ impl Nodes {
         if waits.is_empty() {
             return std::future::pending().await;
         }
+
         let (number, ended) = first(waits).await;
         let ended = ended.map_or_else(|e| e.to_string(), |status| status.to_string());
         CliError::internal(format!("the worker n{number} ended by itself: {ended}"))
@@ -390,13 +416,13 @@ impl Drop for Nodes {
     }
 }
 
-/// A node that was told to leave. It works and is paid for as long as it is there.
+/// A node that has received a preemption notice. Until it exits, it still works and costs money.
 struct Leaving {
-    /// When it started.
+    /// When the node started.
     since: Instant,
-    /// When it had left.
+    /// Set once the node has exited.
     left: Arc<OnceLock<Instant>>,
-    /// Kills it after the time of notice.
+    /// Kills the node when the notice period is over.
     kill: tokio::task::JoinHandle<()>,
 }
 
@@ -416,7 +442,7 @@ async fn remove(folder: &Path) {
     }
 }
 
-/// The first of some futures to be ready.
+/// Returns the output of whichever future is ready first.
 async fn first<T, F: Future<Output = T> + Unpin>(mut futures: Vec<F>) -> T {
     std::future::poll_fn(move |context| {
         for future in &mut futures {
@@ -440,6 +466,7 @@ mod tests {
         let kill = tokio::spawn(std::future::pending());
         let leaving = Leaving { since, left: Arc::default(), kill };
         assert_eq!(leaving.lived_until(after(7)).as_secs(), 7);
+
         leaving.left.set(after(9)).expect("set once");
         assert_eq!(leaving.lived_until(after(60)).as_secs(), 9);
         leaving.kill.abort();

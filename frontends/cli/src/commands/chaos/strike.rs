@@ -1,8 +1,8 @@
 //! Injects one fault into a cluster on this host, and undoes it.
 //!
-//! Dropping a value undoes its fault, so a run that ends early leaves nothing behind. Only if this
-//! process is killed with SIGKILL, processes stay stopped, links stay down, and the file that fills
-//! a disk stays there.
+//! Each fault is undone when its guard is dropped, so a run that ends early leaves nothing behind.
+//! The exception is a SIGKILL of this process: then processes stay stopped, links stay down, and
+//! the filler file stays on disk.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -20,25 +20,25 @@ use super::disk::Filling;
 use super::link::{self, Cut, is_apart};
 use crate::processes::{Process, Roles, listeners, ranks_of};
 
-/// Period in which a slow process stops and continues: shorter than a training step, longer than a
-/// time slice of the scheduler.
+/// The length of one stop-and-continue cycle of a slowed process: shorter than a training step, but
+/// longer than a scheduler time slice.
 const CYCLE: Duration = Duration::from_millis(100);
 /// A coordinator that does not accept a connection within this time counts as lost.
 const ANSWER_WAIT: Duration = Duration::from_millis(500);
 
-/// The possible targets of faults.
+/// Finds the targets of faults on this host, and injects the faults.
 pub struct Scene {
-    /// The job whose ranks are disturbed.
+    /// The job whose ranks are targeted.
     pub job: Name,
     /// All coordinators of the cluster.
     pub coordinators: Vec<Address>,
-    /// The process id in the cluster's folder.
+    /// The process id of a single-process cluster, as recorded in the cluster's folder.
     pub whole: u32,
     /// The addresses of the store's server, if it runs on this host.
     pub store: Vec<SocketAddr>,
     /// The folder to fill, if any.
     pub fill: Option<PathBuf>,
-    /// Largest number of bytes to fill it with.
+    /// The maximum number of bytes to write to `fill_folder`.
     pub fill_bytes: u64,
     /// Processes and networks with a fault that has not ended.
     pub claims: Claims,
@@ -48,24 +48,24 @@ pub struct Scene {
 
 /// The result of a planned fault.
 pub enum Struck {
-    /// It was injected. Has the id of the target process, if there is one, and the value that
-    /// undoes the fault, if it can be undone.
+    /// The fault was injected. Holds the target's process id, if any, and the guard that undoes the
+    /// fault, if it can be undone.
     Done(Option<Pid>, Option<Held>),
-    /// It was not possible, for this reason.
+    /// The fault could not be injected, for this reason.
     Missed(String),
 }
 
 /// A fault that is undone when this is dropped.
 pub enum Held {
-    /// It lasts until this is dropped.
+    /// The fault stays in effect until its guard is dropped.
     Lasting { _fault: Box<dyn Any + Send> },
-    /// Processes are suspended for a part of the time, all at once.
+    /// Processes are repeatedly suspended and resumed, all together.
     PartTime {
-        /// The processes.
+        /// The throttled processes.
         processes: Vec<Process>,
-        /// Percentage of the time.
+        /// The percentage of the time for which they are suspended.
         percent: u8,
-        /// Released at the end.
+        /// Keeps other faults away from these processes.
         _claims: Vec<Claim>,
     },
     /// A disk is being filled.
@@ -73,11 +73,12 @@ pub enum Held {
 }
 
 impl Held {
-    /// Continues the fault for `lasts`, then undoes it.
+    /// Keeps the fault in effect for `duration`, then undoes it.
     pub async fn last(mut self, lasts: Duration) {
         if let Self::Filling(filling) = &mut self {
             filling.fill().await;
         }
+
         // The time starts when the disk is full.
         let end = tokio::time::Instant::now() + lasts;
         if let Self::PartTime { processes, percent, .. } = &self {
@@ -108,7 +109,7 @@ impl Stopped {
 
 impl Drop for Stopped {
     fn drop(&mut self) {
-        // Fails if its worker has killed it in the meantime.
+        // This fails if the process's worker has killed it in the meantime.
         let _ = self.0.signal(Signal::SIGCONT);
     }
 }
@@ -133,7 +134,7 @@ impl Claims {
         (!process.is_stopped()).then(|| self.insert(Claimed::Process(process)))?
     }
 
-    /// The network of a process, which others may share.
+    /// Claims a process's network namespace, which other processes may share.
     fn take_network(&self, process: &Process) -> Option<Claim> {
         self.insert(Claimed::Network(link::namespace(process)?))
     }
@@ -146,12 +147,13 @@ impl Claims {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        let Self(Claims(targets), target) = self;
+        targets.lock().unwrap_or_else(PoisonError::into_inner).remove(&*target);
     }
 }
 
 impl Scene {
-    /// The cluster's roles on this host now.
+    /// Returns the cluster's processes that currently run on this host.
     pub fn roles(&self) -> Roles {
         Roles::find(&self.coordinators, self.whole)
     }
@@ -190,12 +192,12 @@ impl Scene {
                 Some(worker.pid),
                 Some(Held::Lasting { _fault: Box::new((cut, claim)) }),
             ),
-            // The worker may have ended just now. What was done is undone.
+            // The worker may have just exited. Any partial changes have been undone.
             Err(error) => missed(error.message()),
         }
     }
 
-    /// The process that a target stands for now.
+    /// Returns the process that `target` currently refers to.
     fn find(&self, target: &Target) -> Option<Process> {
         let pick = |all: &[Process]| all.get(target.among(all.len())?).copied();
         match target.role {
@@ -231,25 +233,28 @@ impl Scene {
             let Some(claim) = self.claims.take(*process) else { return taken(*process) };
             claims.push(claim);
         }
+
         let (processes, percent) = (processes.to_vec(), fault.stopped_percent);
         let held = Held::PartTime { processes, percent, _claims: claims };
         Struck::Done(Some(first.pid), Some(held))
     }
 
-    /// Kills a coordinator if the others are a majority, so that the cluster continues to work.
+    /// Kills a coordinator, but only if the remaining ones still form a majority.
     fn kill_coordinator(&self, target: &Target) -> Struck {
         let mut killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner);
         killed.retain(Process::is_alive);
         let mut here = self.roles().coordinators;
         here.retain(|process| !killed.contains(process));
+
         let all = self.coordinators.len();
-        // One that was killed just now may still accept connections.
+        // A coordinator that was just killed may still accept connections.
         let living = answering(&self.coordinators).saturating_sub(killed.len());
         if living <= all / 2 + 1 {
             return missed(format!(
                 "{living} of {all} coordinators run: no majority would be left"
             ));
         }
+
         let Some(process) = target.among(here.len()).map(|index| here[index]) else {
             return nobody(target);
         };
@@ -263,17 +268,18 @@ impl Scene {
     }
 }
 
-/// Number of coordinators that accept connections, on this host and on others.
+/// Counts the coordinators, on any host, that accept connections.
 fn answering(addresses: &[Address]) -> usize {
     let answers = |address: &Address| {
         let connected =
             address.resolve().and_then(|at| TcpStream::connect_timeout(&at, ANSWER_WAIT));
         connected.is_ok()
     };
+
     std::thread::scope(|scope| {
         let asked: Vec<_> =
             addresses.iter().map(|address| scope.spawn(move || answers(address))).collect();
-        asked.into_iter().filter_map(|asked| asked.join().ok()).filter(|answers| *answers).count()
+        asked.into_iter().filter_map(|probe| probe.join().ok()).filter(|is_up| *is_up).count()
     })
 }
 
@@ -295,7 +301,7 @@ mod tests {
 
     use super::*;
 
-    /// A process that waits for its input to end.
+    /// Spawns a process that waits for its input to end.
     fn idle() -> (Child, Process) {
         let mut command = Command::new("cat");
         let child = command.stdin(std::process::Stdio::piped()).spawn().expect("it starts");
@@ -342,8 +348,10 @@ mod tests {
         let scene =
             scene(sockets.each_ref().map(|s| s.local_addr().expect("bound").into()).to_vec());
         let kill = strike(FaultKind::KillCoordinator, Role::Coordinator);
+
         // All three accept connections, but no coordinator runs.
         assert_eq!(why_missed(scene.strike(&kill)), "no coordinator runs on this host now");
+
         let [first, _second, _third] = sockets;
         drop(first);
         let why = why_missed(scene.strike(&kill));
@@ -363,9 +371,11 @@ mod tests {
         let [(mut first, one), (mut second, two)] = [idle(), idle()];
         let scene = scene(Vec::new());
         let Strike { fault, target, .. } = strike(FaultKind::ThrottleStore, Role::Store);
+
         let held = scene.claims.take(two).expect("nobody has it");
         let why = why_missed(scene.throttle(&fault, &[one, two], &target));
         assert_eq!(why, format!("process {} has another fault or is stopped", two.pid));
+
         drop(held);
         let Struck::Done(pid, Some(held)) = scene.throttle(&fault, &[one, two], &target) else {
             panic!("both were free");
@@ -374,6 +384,7 @@ mod tests {
         let Held::PartTime { processes, .. } = &held else { panic!("for a part of the time") };
         assert_eq!(processes, &[one, two]);
         assert!(scene.claims.take(one).is_none() && scene.claims.take(two).is_none());
+
         drop(held);
         for child in [&mut first, &mut second] {
             child.kill().expect("it runs");
@@ -386,11 +397,14 @@ mod tests {
         let claims = Claims::default();
         let me = Process::of(Pid::this()).expect("it runs");
         let (mut child, other) = idle();
+
         let claim = claims.take_network(&me).expect("nobody has it");
         assert!(claims.take_network(&other).is_none(), "the same network");
+
         drop(claim);
         assert!(claims.take_network(&other).is_some());
         assert!(!is_apart(&other));
+
         child.kill().expect("it runs");
         child.wait().expect("it ends");
     }
@@ -401,13 +415,16 @@ mod tests {
         let claims = Claims::default();
         let claim = claims.take(process).expect("nobody has it");
         assert!(claims.take(process).is_none(), "one fault at a time");
+
         let stopped = Stopped::begin(process).expect("ours");
         let still = Held::Lasting { _fault: Box::new((stopped, claim)) };
         // The state changes a moment after the signal.
         eventually(|| process.is_stopped());
+
         drop(still);
         eventually(|| !process.is_stopped());
         assert!(claims.take(process).is_some(), "given up");
+
         child.kill().expect("it runs");
         child.wait().expect("it ends");
         assert!(!process.is_alive());

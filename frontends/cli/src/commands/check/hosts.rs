@@ -1,5 +1,8 @@
-//! `cluster check gpu --cluster`: the all-reduce over the GPUs of all workers. It is an ordinary command with a process for
-//! each GPU ([`super::rank`]), so it has the rights, limits and environment of a job. The report is made from its log.
+//! `cluster check gpu --cluster` runs an all-reduce across the GPUs of all workers.
+//!
+//! The check is submitted as an ordinary command workload with one process per GPU
+//! ([`super::rank`]), so it has the permissions, limits and environment of a job. The report is
+//! built from the command's log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -32,7 +35,7 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is left of the command's last start.
+/// The final status, rank placements and log of the command's last attempt.
 struct Ended {
     status: JobStatus,
     gang: Vec<Placement>,
@@ -48,6 +51,7 @@ pub async fn check(global: &Global, args: &CheckGpu, queue: Queueing) -> Result<
     let chosen = workers.iter().filter(|it| hosts.allows(&it.resources) && gpus(it) > 0);
     let (ready, others): (Vec<&WorkerView>, Vec<_>) =
         chosen.partition(|worker| worker.state == WorkerState::Attached);
+
     let ranks: u32 = ready.iter().map(|worker| gpus(worker).min(worker.slots)).sum();
     let Some(ranks) = NonZeroU32::new(ranks).filter(|ranks| ranks.get() > 1) else {
         let (found, which) = (count(ranks, "GPU"), if hosts.is_any() { "" } else { "chosen " });
@@ -55,11 +59,13 @@ pub async fn check(global: &Global, args: &CheckGpu, queue: Queueing) -> Result<
         return Err(CliError::usage(text)
             .with_hint("`cluster workers --json` shows their GPUs, slots and states"));
     };
+
     let mut report = Report::begin(global.json);
     let spec = CommandSpec { ranks: Ranks::Fixed(ranks), queue, ..command(args, &access).await? };
     let mut signals = Signals::new()?;
     let id = format!("@{}", client.submit(&spec).await?.id);
     eprintln!("checking {ALL_REDUCE} on {} as `{}` ...", count(ranks.get(), "GPU"), spec.name);
+
     let ended = tokio::select! {
         ended = follow(&client, &id) => ended?,
         () = signals.wait() => {
@@ -70,6 +76,7 @@ pub async fn check(global: &Global, args: &CheckGpu, queue: Queueing) -> Result<
             std::process::exit(EXIT_INTERRUPTED)
         }
     };
+
     judge(&mut report, args, ranks.get(), ended);
     let mut skip = |worker: &WorkerView, why: String| {
         report.add(State::Skipped, &format!("{ALL_REDUCE} on {}", worker.name), None, &why);
@@ -82,13 +89,16 @@ pub async fn check(global: &Global, args: &CheckGpu, queue: Queueing) -> Result<
     for worker in others {
         skip(worker, format!("the worker takes no work (state: {})", worker.state));
     }
+
     report.end()
 }
 
-/// One process. It runs the worker's own program, whose path differs between hosts.
+/// Returns the command spec, for a single rank. The command runs the worker's own binary, whose
+/// path differs between hosts.
 async fn command(args: &CheckGpu, access: &Access) -> Result<CommandSpec> {
     let number = random_hex::<4>().or_internal("cannot name the command")?;
     let secret = Secret::new(random_hex::<SECRET_BYTES>().or_internal("cannot make a secret")?);
+
     let CheckGpu { time, timeout, max_size, .. } = args;
     let script = format!(
         "exec \"$COHORT_PROGRAM\" check gpu --as-rank --time {time} --timeout {timeout} --max-size {max_size}"
@@ -117,12 +127,14 @@ async fn follow(client: &ClusterClient, id: &str) -> Result<Ended> {
             break;
         }
     }
+
     let (mut log, mut lines) = (client.logs(id, None, true).await?, Vec::new());
     while let Some(line) = log.next().await {
         lines.push(line?);
     }
     let status = client.get::<Workload<CommandSpec>>(KIND_COMMAND, id).await?.1.status;
-    // It starts again if it is preempted.
+
+    // A preempted command restarts, so keep only the log of its last generation.
     let last = lines.iter().map(|line| line.generation).max();
     lines.retain(|line| Some(line.generation) == last);
     Ok(Ended { status, gang, lines })
@@ -138,6 +150,7 @@ fn judge(
         Some(place) => place.worker.to_string(),
         None => format!("the worker of rank {rank}"),
     };
+
     let (mut sums, mut outcomes, mut last_words) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
     lines.sort_by_key(|line| (line.rank, line.sequence));
     for LogLine { rank, text, .. } in lines {
@@ -145,16 +158,18 @@ fn judge(
             Ok(Told::Host(host, locked)) => report.host(Some(&worker(rank)), host, locked),
             Ok(Told::Sum(sum)) => sums.push(sum),
             Ok(Told::Ended(failure)) => drop(outcomes.insert(rank, failure)),
-            // Such as that of an earlier release, which knows no `--as-rank`.
+            // For example, the usage error of an older release that has no `--as-rank`.
             Err(_) if text.starts_with("error: ") => drop(last_words.insert(rank, text)),
             Err(_) => {}
         }
     }
+
     let is_complete = (0..ranks).all(|rank| outcomes.get(&rank) == Some(&None)) && !sums.is_empty();
     let workers: BTreeSet<String> = (0..ranks).map(worker).collect();
     let place = format!("{} of {}", count(ranks, "GPU"), count(workers.len(), "worker"));
-    judge_sums(report, args, &sums, (ranks, &place), is_complete);
-    // The ranks of a host mostly fail for the same reason.
+    judge_sums(report, args, &sums, ranks, &place, is_complete);
+
+    // Group the failures, because the ranks of one host usually fail for the same reason.
     let mut failures = BTreeMap::<(String, String), Vec<u32>>::new();
     for rank in 0..ranks {
         if let Some(why) = outcomes.remove(&rank).unwrap_or_else(|| last_words.remove(&rank)) {
@@ -167,6 +182,7 @@ fn judge(
         let gpu = gpus.first().copied().filter(|_| gpus.len() == 1);
         report.add(State::Failed, &format!("{ALL_REDUCE} on {worker}"), gpu, why);
     }
+
     if !is_complete && failures.is_empty() {
         let text = match status.phase {
             Phase::Succeeded => "lines of the command's log are missing".to_owned(),

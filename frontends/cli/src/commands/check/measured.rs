@@ -1,4 +1,5 @@
-//! The parts of the check that have a process on each GPU.
+//! The stages of `cluster check gpu` that run a subprocess on each GPU: operations, serving, speed
+//! and all-reduce.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -12,11 +13,11 @@ use super::part::{Process, Said};
 use super::report::{Report, State};
 use crate::output::count;
 
-/// Wrong operations that are named for each GPU and precision.
+/// The maximum number of mismatching operations to list for each GPU and precision.
 const NAMED_MAX: usize = 8;
 pub const ALL_REDUCE: &str = "all-reduce";
 
-/// Compares every operation with the processor.
+/// Compares every GPU operation with its result on the CPU.
 pub async fn operations(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
     for (gpu, said) in on_each(args, gpus, || Part::Operations).await {
         let mut compared = Vec::new();
@@ -36,9 +37,12 @@ pub async fn operations(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
                 _ => {}
             }
         }
-        for cases in compared.chunk_by(|a, b| a.0 == b.0) {
-            let name = format!("operations in {}", cases[0].0);
-            let wrong: Vec<&str> = cases.iter().filter_map(|case| case.2.as_deref()).collect();
+
+        for cases in compared.chunk_by(|(left, ..), (right, ..)| left == right) {
+            let (precision, ..) = &cases[0];
+            let name = format!("operations in {precision}");
+            let wrong: Vec<&str> =
+                cases.iter().filter_map(|(_, _, mismatch)| mismatch.as_deref()).collect();
             if !wrong.is_empty() {
                 let named = wrong[..wrong.len().min(NAMED_MAX)].join("; ");
                 let text = format!(
@@ -48,18 +52,19 @@ pub async fn operations(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
                 );
                 report.add(State::Failed, &name, Some(gpu), &text);
             } else if said.failure.is_none() {
-                let share = 100.0 * cases.iter().map(|case| case.1).fold(0.0, f32::max);
+                let share = 100.0 * cases.iter().map(|(_, distance, _)| *distance).fold(0.0, f32::max);
                 let cases = count(cases.len(), "case");
                 let text =
                     format!("{cases} as on the processor, within {share:.0} % of the tolerance");
                 report.add(State::Passed, &name, Some(gpu), &text);
             }
         }
+
         said.failure.inspect(|why| report.add(State::Failed, "operations", Some(gpu), why));
     }
 }
 
-/// Serves a small model with each kind of weights.
+/// Serves a small model in each weight format.
 pub async fn serving(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
     for (gpu, said) in on_each(args, gpus, || Part::Serving).await {
         for finding in said.findings {
@@ -105,12 +110,13 @@ pub async fn speed(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
     }
 }
 
-/// Measures sums over all GPUs.
+/// Measures an all-reduce across all GPUs.
 pub async fn all_reduce(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
     let ranks = match connect(args, gpus).await {
         Ok(ranks) => ranks,
         Err((gpu, why)) => return report.add(State::Failed, ALL_REDUCE, gpu, &why),
     };
+
     let (mut sums, mut failures) = (Vec::new(), Vec::new());
     for (gpu, said) in together(ranks.into_iter().map(|(gpu, rank)| (gpu, rank.finish()))).await {
         failures.extend(said.failure.map(|why| (gpu, why)));
@@ -119,23 +125,27 @@ pub async fn all_reduce(report: &mut Report, args: &CheckGpu, gpus: &[u32]) {
             _ => None,
         }));
     }
+
     let ranks = gpus.len() as u32;
-    judge_sums(report, args, &sums, (ranks, &count(ranks, "GPU")), failures.is_empty());
+    judge_sums(report, args, &sums, ranks, &count(ranks, "GPU"), failures.is_empty());
     failures.iter().for_each(|(gpu, why)| report.add(State::Failed, ALL_REDUCE, Some(*gpu), why));
 }
 
-/// Reports the sums of so many ranks, which `place` describes. They pass only if all ranks have ended well.
+/// Reports the results of an all-reduce across `ranks` ranks, on the `hardware` described. The
+/// check passes only if all ranks finished successfully.
 pub fn judge_sums(
     report: &mut Report,
     args: &CheckGpu,
     sums: &[Reduced],
-    (ranks, place): (u32, &str),
+    ranks: u32,
+    hardware: &str,
     is_complete: bool,
 ) {
     report.sums(sums, ranks);
     let wrong: u64 = sums.iter().map(|sum| sum.wrong).sum();
     let largest = sums.last().map_or(0, |sum| sum.bytes);
-    let sizes = format!("from 8B to {} on {place}", ByteSize(largest));
+    let sizes = format!("from 8B to {} on {hardware}", ByteSize(largest));
+
     if wrong > 0 {
         let text = format!("{} {sizes}", count(wrong, "wrong element"));
         report.add(State::Failed, ALL_REDUCE, None, &text);
@@ -146,7 +156,7 @@ pub fn judge_sums(
     }
 }
 
-/// The task of one rank of the sums.
+/// Returns the subprocess task for one rank of the all-reduce.
 pub fn rank_part(
     args: &CheckGpu,
     (rank, ranks): (u32, usize),
@@ -164,7 +174,7 @@ pub fn rank_part(
     })
 }
 
-/// Starts a rank on each GPU, and tells it where the others are.
+/// Starts a rank on each GPU, and sends each one the addresses of all ranks.
 async fn connect(
     args: &CheckGpu,
     gpus: &[u32],
@@ -176,6 +186,7 @@ async fn connect(
         let started = Process::start(&part, Some(gpu), args.timeout.0).await;
         ranks.push((gpu, started.map_err(|why| (Some(gpu), why))?));
     }
+
     for (gpu, rank) in &mut ranks {
         if let Some(Finding::Listening(address)) =
             rank.next().await.map_err(|why| (Some(*gpu), why))?
@@ -183,6 +194,7 @@ async fn connect(
             addresses.push(address);
         }
     }
+
     for (_, rank) in &mut ranks {
         rank.tell(&addresses).await;
     }
@@ -198,7 +210,7 @@ async fn on_each(args: &CheckGpu, gpus: &[u32], part: impl Fn() -> Part) -> Vec<
     together(gpus.iter().map(run)).await
 }
 
-/// Waits for all at once, so that those that hang take only one time-out.
+/// Waits for all subprocesses concurrently, so that several hung ones cost only one timeout.
 async fn together(
     all: impl Iterator<Item = (u32, impl Future<Output = Said> + Send + 'static)>,
 ) -> Vec<(u32, Said)> {

@@ -1,4 +1,4 @@
-//! Refuses work that needs GPUs which this host lacks.
+//! Rejects local work that needs GPUs that this host lacks.
 
 use api::job::{DeviceKind, Resources};
 use serde::{Deserialize, Serialize};
@@ -8,8 +8,9 @@ use trainer::check::Part;
 use super::part::{DRIVER_TIMEOUT, Process};
 use crate::error::{CliError, Result};
 
-/// Refuses work for this host alone if a job in it needs GPUs that the host lacks. It would wait for them for ever.
-/// `work` is a job, or whatever contains jobs, such as a search or the steps of a pipeline.
+/// Fails if a job in `work` needs GPUs that this host lacks, because a local run would wait for
+/// them forever. `work` is a job or anything that contains jobs, such as a search or a pipeline's
+/// steps.
 pub async fn admit(work: &impl Serialize) -> Result<()> {
     let mut needs = gpu_needs(&json!(work));
     needs.dedup();
@@ -22,11 +23,11 @@ pub async fn admit(work: &impl Serialize) -> Result<()> {
     Ok(())
 }
 
-/// The resources of the jobs on GPUs, wherever they are in a document.
+/// Returns the resources of every GPU job anywhere in a JSON document.
 fn gpu_needs(document: &Value) -> Vec<Resources> {
     let (resources, device) = (&document["resources"], DeviceKind::Cuda);
     match document {
-        // In a pipeline, their numbers can be placeholders.
+        // In a pipeline, the counts can be placeholders that do not parse. Use the defaults then.
         _ if resources["device"] == json!(device) => {
             vec![
                 Resources::deserialize(resources)

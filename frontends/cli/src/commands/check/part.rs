@@ -1,4 +1,5 @@
-//! The process of one part of the check.
+//! Runs one part of `cluster check gpu` in a subprocess, so that a crash or hang in the driver can
+//! be reported. The subprocess sends its findings back as JSON lines.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,23 +15,23 @@ use trainer::check::{Finding, Part};
 
 use crate::output;
 
-/// Lines of the libraries, or of a panic, that are shown after a failure.
+/// How many trailing lines of library or panic output are shown after a failure.
 const LAST_LINES: usize = 3;
-/// A process that hangs in the driver cannot even be killed.
+/// How long to wait after a kill. A process that hangs in the driver may never exit.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
 
-/// It is killed when this is dropped.
+/// A running check subprocess, which is killed on drop.
 pub struct Process {
     child: Child,
-    /// Its input and both of its outputs.
+    /// Connected to the subprocess's stdin, stdout and stderr.
     socket: BufReader<UnixStream>,
     timeout: Duration,
     doing: Option<String>,
     last_lines: VecDeque<String>,
 }
 
-/// What a process has found before it ended.
+/// Everything that a subprocess reported before it exited.
 #[derive(Default)]
 pub struct Said {
     pub findings: Vec<Finding>,
@@ -38,15 +39,16 @@ pub struct Said {
 }
 
 impl Process {
-    /// Starts it. Like a rank, it sees only its own GPU, if it has one.
+    /// Starts a subprocess for `task`. Like a rank, it sees only its own GPU if `gpu` is set.
     pub async fn start(part: &Part, gpu: Option<u32>, timeout: Duration) -> Result<Self, String> {
         let spawn = || {
             let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
             let theirs = OwnedFd::from(theirs);
+
             let mut command = Command::new(std::env::current_exe()?);
             command.arg("check-part").kill_on_drop(true);
             command.stdin(theirs.try_clone()?).stdout(theirs.try_clone()?).stderr(theirs);
-            // The numbers of nvidia-smi.
+            // Number the GPUs as nvidia-smi does.
             command
                 .env("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
                 .envs(gpu.map(|gpu| (VISIBLE, name_of(gpu))));
@@ -54,9 +56,11 @@ impl Process {
                 Part::AllReduce(rank) => rank.address.ip(),
                 _ => Ipv4Addr::LOCALHOST.into(),
             }));
+
             ours.set_nonblocking(true)?;
             io::Result::Ok((command.spawn()?, BufReader::new(UnixStream::from_std(ours)?)))
         };
+
         let (child, socket) =
             spawn().map_err(|error| format!("cannot start a process: {error}"))?;
         let mut process = Self { child, socket, timeout, doing: None, last_lines: VecDeque::new() };
@@ -64,7 +68,7 @@ impl Process {
         Ok(process)
     }
 
-    /// Runs a part to its end.
+    /// Runs `task` to completion.
     pub async fn run(part: &Part, gpu: Option<u32>, timeout: Duration) -> Said {
         match Self::start(part, gpu, timeout).await {
             Ok(process) => process.finish().await,
@@ -72,20 +76,21 @@ impl Process {
         }
     }
 
-    /// If it does not listen any more, [`Process::next`] says why.
+    /// Sends a JSON line. Write errors are ignored, because [`CheckProcess::next_finding`] reports
+    /// their cause.
     pub async fn tell(&mut self, message: &impl Serialize) {
         let line = serde_json::to_string(message).unwrap_or_default() + "\n";
         let _ = self.socket.write_all(line.as_bytes()).await;
     }
 
-    /// All that it finds from now on.
+    /// Collects the remaining findings, and then kills the subprocess.
     pub async fn finish(mut self) -> Said {
         let mut findings = Vec::new();
         loop {
             match self.next().await {
                 Ok(Some(finding)) => findings.push(finding),
                 ended => {
-                    // The next part may need its GPU alone.
+                    // The next check may need exclusive use of the GPU.
                     let _ = tokio::time::timeout(END_TIMEOUT, self.child.kill()).await;
                     return Said { findings, failure: ended.err() };
                 }
@@ -93,7 +98,8 @@ impl Process {
         }
     }
 
-    /// The next finding, none at its end, or how it has failed.
+    /// Returns the next finding, `None` once the subprocess has finished, or a description of its
+    /// failure.
     pub async fn next(&mut self) -> Result<Option<Finding>, String> {
         let failure = loop {
             match tokio::time::timeout(self.timeout, self.read()).await {
@@ -104,6 +110,7 @@ impl Process {
                 Err(_) => break format!("it hangs: no progress for {:?}", self.timeout),
             }
         };
+
         let doing = self.doing.take().map(|doing| doing + ": ").unwrap_or_default();
         let words: String = self.last_lines.iter().map(|line| format!("; {line}")).collect();
         Err(format!("{doing}{failure}{words}"))
@@ -115,6 +122,7 @@ impl Process {
             if let Ok(finding) = serde_json::from_slice(&line) {
                 return Ok(finding);
             }
+
             let text = output::cell(String::from_utf8_lossy(&line).trim());
             self.last_lines.extend(
                 Some(text)
@@ -123,17 +131,21 @@ impl Process {
             self.last_lines.drain(..self.last_lines.len().saturating_sub(LAST_LINES));
             line.clear();
         }
-        let status = self.child.wait().await.map_or_else(|it| it.to_string(), |it| it.to_string());
+
+        let status = match self.child.wait().await {
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        };
         Err(format!("its process crashed ({status})"))
     }
 }
 
-/// The name in [`VISIBLE`] of a GPU that this process sees.
+/// Translates this process's GPU index into the GPU's name in `CUDA_VISIBLE_DEVICES`.
 fn name_of(gpu: u32) -> String {
     let list = std::env::var(VISIBLE).unwrap_or_default();
     let name = list.split(',').nth(gpu as usize).map(str::trim).filter(|name| !name.is_empty());
     name.map_or(gpu.to_string(), Into::into)
 }
 
-/// Time in which the driver must start and name its GPUs.
+/// The time limit for the driver to initialize and list its GPUs.
 pub(crate) const DRIVER_TIMEOUT: Duration = Duration::from_secs(120);

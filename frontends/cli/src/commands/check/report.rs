@@ -1,4 +1,5 @@
-//! The report of the check. As text it is printed line by line, and as JSON at the end.
+//! The report of `cluster check gpu`. Text is printed as results arrive; JSON is printed at the
+//! end.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ use crate::output;
 pub enum State {
     Passed,
     Failed,
-    /// It has not run.
+    /// The check did not run.
     Skipped,
 }
 
@@ -47,7 +48,7 @@ pub struct Report {
     /// This host; empty with `--cluster`.
     #[serde(flatten)]
     own: HostFacts,
-    /// Those of `--cluster`.
+    /// The workers' hosts, with `--cluster`.
     hosts: Vec<HostFacts>,
     checks: Vec<Check>,
     speed: Vec<Value>,
@@ -69,10 +70,11 @@ impl Report {
         }
     }
 
-    /// Describes the host of a worker, or else this one.
+    /// Adds the description of a worker's host, or of this host if `worker` is `None`.
     pub fn host(&mut self, worker: Option<&str>, host: Host, locked: LockedMemory) {
         let mut facts = HostFacts { worker: worker.map(Into::into), ..HostFacts::default() };
         worker.inspect(|name| self.line(&format!("{:<8} {name}", "worker")));
+
         for mut library in host.libraries {
             library.file = anonymous(&library.file);
             let of = if library.name == "driver" { "for CUDA " } else { "" };
@@ -81,6 +83,7 @@ impl Report {
         }
         host.without_nccl
             .inspect(|why| self.line(&format!("{:<8} none: {}", "NCCL", anonymous(why))));
+
         for (number, gpu) in host.gpus.iter().enumerate() {
             let (name, architecture, multiprocessors) =
                 (&gpu.name, &gpu.architecture, gpu.multiprocessors);
@@ -93,12 +96,14 @@ impl Report {
                 "multiprocessors": multiprocessors, "memory_bytes": gpu.memory_bytes,
             }));
         }
+
         self.line(&format!("{:<8} {locked}", "network"));
         (facts.warning, facts.locked_memory) = (locked.warning(), Some(locked));
         facts.warning.as_ref().inspect(|text| self.line(&format!("{:<8} {text}", "warning")));
         self.line("");
+
         if worker.is_some() {
-            // Its ranks report a GPU that is refused.
+            // On a worker, the ranks themselves report an unsupported GPU.
             return self.hosts.push(facts);
         }
         self.own = facts;
@@ -113,6 +118,7 @@ impl Report {
             State::Failed => "FAILED",
             State::Skipped => "skipped",
         };
+
         let (of, detail) =
             (gpu.map(|gpu| format!("GPU {gpu}, ")).unwrap_or_default(), anonymous(detail));
         self.line(&format!("{word:<8} {of}{name}: {detail}"));
@@ -124,7 +130,7 @@ impl Report {
             .push(json!({ "gpu": gpu, "precision": precision, "side": side, "tflops": tflops }));
     }
 
-    /// With the columns and the formulas of nccl-tests.
+    /// Adds the all-reduce timings, using the columns and formulas of nccl-tests.
     pub fn sums(&mut self, sums: &[Reduced], ranks: u32) {
         let row = |[size, count, kind, op, root, time, algbw, busbw, wrong]: [&str; 9]| {
             format!(
@@ -139,6 +145,7 @@ impl Report {
                 row(["(B)", "(elements)", "", "", "", "(us)", "(GB/s)", "(GB/s)", ""]).trim_end(),
             );
         }
+
         for &Reduced { bytes, seconds, wrong } in sums {
             let (elements, algorithm) = (bytes / 4, bytes as f64 / seconds);
             let bus = algorithm * bus_factor(Operation::AllReduce, ranks);
@@ -153,16 +160,18 @@ impl Report {
         }
     }
 
-    /// Prints the rest. An error if anything has failed.
+    /// Prints the summary. Fails if any check failed, or if none passed.
     pub fn end(mut self) -> Result<()> {
         let count = |state| self.checks.iter().filter(|check| check.state == state).count();
         let [passed, failed, skipped] = [State::Passed, State::Failed, State::Skipped].map(count);
         self.passed = failed == 0 && passed > 0;
+
         self.line("");
         self.line(&format!("{passed} passed, {failed} failed, {skipped} skipped"));
         if self.is_json {
             output::json(&self);
         }
+
         let error = match self.checks.iter().find(|check| check.state == State::Failed) {
             Some(Check { name, detail, .. }) => format!("the check has failed in {name}: {detail}"),
             None if passed == 0 => {
@@ -174,7 +183,7 @@ impl Report {
     }
 }
 
-/// The text without the user's name in its paths.
+/// Removes the user's name from all paths in `text`.
 pub fn anonymous(text: &str) -> String {
     let variable = |name| std::env::var(name).unwrap_or_default();
     without_user(text, &variable("HOME"), &[variable("USER"), variable("LOGNAME")])
@@ -182,7 +191,7 @@ pub fn anonymous(text: &str) -> String {
 
 fn without_user(text: &str, home: &str, names: &[String]) -> String {
     let home = home.trim_end_matches('/');
-    // The home may be reached by another path, too.
+    // The home folder may also be mounted under another path, so redact its last component too.
     let last = home.rsplit('/').take(1);
     let text = if home.is_empty() { text.into() } else { text.replace(&format!("{home}/"), "~/") };
     let names = names.iter().map(String::as_str).chain(last).filter(|name| !name.is_empty());

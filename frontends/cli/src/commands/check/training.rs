@@ -1,7 +1,8 @@
-//! The part of the check that trains a small transformer, on a cluster in this process.
+//! The training stage of `cluster check gpu`: trains a small transformer on an in-process cluster.
 //!
-//! A GPU would finish a small job before a rank can be killed. So that job has no end, and the undisturbed ones then run
-//! up to the step that it has reached.
+//! A GPU would finish a short job before a rank could be killed. So the job that loses a rank runs
+//! without a practical step limit, and the undisturbed reference jobs then train up to the step
+//! that it reached.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,12 +29,13 @@ const JOB: &str = "name = 'check'\nalgorithm = 'transformer'\nseed = 1
 [hyperparameters]\nlayers = 2\nwidth = 16\nheads = 2\nsequence_length = 8
 learning_rate = 0.003\nschedule = 'constant'\nwarmup_steps = 0\nvalidation_fraction = 0.05
 [batch]\nglobal = 2\nlanes = 2\n[evaluate]\nevery_steps = 0\n";
-/// Steps that are compared with the processor. Later, the differences of rounding have grown.
+/// The number of steps that are compared with the CPU. After that, rounding differences grow too
+/// large.
 const STEPS: u64 = 10;
 const LOSS_TOLERANCE: f64 = 1e-3;
-/// More steps than a job takes until it is killed and has recovered.
+/// More steps than a job completes before it has been killed and has recovered.
 const ENDLESS: u64 = 10_000_000;
-/// How often to look whether the worker is ready.
+/// How often to check whether the worker is ready.
 const WORKER_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Jobs<'a> {
@@ -42,13 +44,14 @@ struct Jobs<'a> {
     timeout: Duration,
 }
 
-/// The steps and the digest of the weights of a job that has succeeded.
+/// The step metrics and weights digest of a successful job.
 struct Trained {
     steps: Vec<StepMetrics>,
     sha256: String,
 }
 
-/// Trains on the processor, twice on a GPU, and once with a killed rank. `alone` says why there can be no second rank.
+/// Trains once on the CPU, twice on a GPU, and once with a killed rank. `single_gpu_reason`
+/// explains why a second rank is not possible, if so.
 pub async fn check(report: &mut Report, global: &Global, timeout: Duration, alone: Option<&str>) {
     let folder = match write_job() {
         Ok(folder) => folder,
@@ -61,16 +64,19 @@ pub async fn check(report: &mut Report, global: &Global, timeout: Duration, alon
             );
         }
     };
+
     let jobs = Jobs { global, folder: folder.path(), timeout };
     let ranks = if alone.is_some() { 1 } else { 2 };
     let recovered = jobs.on_cluster(ranks, async |client| jobs.killed(client, ranks).await).await;
     let steps = recovered.as_ref().map_or(STEPS, |last| last.step.0);
+
     let trained = jobs.on_cluster(1, async |client| {
         let processor = jobs.train(client, "processor", "cpu", steps.min(STEPS)).await?;
         let first = jobs.train(client, "first", "cuda", steps).await?;
         Ok([processor, first, jobs.train(client, "second", "cuda", steps).await?])
     });
     let trained = trained.await;
+
     let mut add = |name: &str, outcome: Result<String, String>| match outcome {
         Ok(text) => report.add(State::Passed, name, None, &text),
         Err(text) => report.add(State::Failed, name, None, &text),
@@ -91,6 +97,7 @@ pub async fn check(report: &mut Report, global: &Global, timeout: Duration, alon
         }
         Err(error) => add("training", Err(error.message().into())),
     }
+
     let name = format!("recovery on {}", count(ranks, "GPU"));
     match (recovered, &trained) {
         (Ok(last), Ok([_, first, _])) => add(&name, as_undisturbed(&last, first)),
@@ -119,6 +126,7 @@ fn as_on_processor(gpu: &Trained, processor: &Trained) -> Result<String, String>
     let worst = pairs.clone().max_by(|a, b| distance(a).total_cmp(&distance(b)));
     let worst = worst.ok_or("the jobs have reported no step")?;
     let (steps, (found, expected)) = (count(pairs.count(), "step"), worst);
+
     match distance(&worst) {
         distance @ ..=LOSS_TOLERANCE => {
             Ok(format!("the losses of {steps} are within {distance:.1e} of the processor's"))
@@ -147,7 +155,7 @@ fn as_undisturbed(found: &StepMetrics, undisturbed: &Trained) -> Result<String, 
 }
 
 impl Trained {
-    /// Its step with the number of another job's.
+    /// Returns this job's metrics for the same step number as `other`.
     fn at(&self, other: &StepMetrics) -> Option<&StepMetrics> {
         self.steps.iter().find(|own| own.step == other.step)
     }
@@ -172,7 +180,8 @@ impl Jobs<'_> {
         load_job(self.global, &JobFile { path: self.folder.join("job.toml"), overrides }).await
     }
 
-    /// Of the user's settings, only the worker's GPUs count: the check must not write to their store.
+    /// Runs `work` on a temporary cluster. Only `worker.gpus` is taken from the user's settings,
+    /// because the check must not write to their store.
     async fn on_cluster<T>(
         &self,
         ranks: u32,
@@ -211,16 +220,19 @@ impl Jobs<'_> {
         let spec = self.spec("killed", "cuda", ranks, ENDLESS, 2).await?;
         client.submit(&spec).await?;
         let mut view = View::new(client.watch(&spec.name).await?);
+
         let saved = async {
             while !matches!(view.next().await?, JobEvent::Checkpoint(_)) {}
             Ok(())
         };
         self.in_time(saved).await?;
+
         let generation = view.generation();
         let (_, pid) = rank_processes(std::process::id())
             .pop()
             .ok_or(CliError::internal("the job has no ranks"))?;
         kill(pid, Signal::SIGKILL).or_internal("cannot kill a rank")?;
+
         let resumed = self.in_time(view.resumed(generation)).await?;
         // Only later steps show that the optimiser's state is right, too.
         self.in_time(view.steady(ranks)).await?;
@@ -228,7 +240,8 @@ impl Jobs<'_> {
     }
 }
 
-/// Otherwise a job would only wait.
+/// Waits for a healthy worker with enough GPUs. Without one, a job would wait forever instead of
+/// failing.
 async fn worker_is_ready(client: &ClusterClient, gpus: u32) -> Result<()> {
     loop {
         match client.workers().await?.pop().filter(|worker| worker.state != WorkerState::Checking) {

@@ -1,7 +1,9 @@
-//! The file for a bug report, and what keeps secrets out of it.
+//! Writes the diagnostics file of `cluster doctor --bundle` for bug reports, and keeps secrets out
+//! of it.
 //!
-//! It has no logs, no records and no values of variables, where users may have put secrets. Messages of other programs can
-//! quote one, so every text also loses the known secrets and whatever looks like one.
+//! The bundle omits logs, records and the values of environment variables, where users may have put
+//! secrets. Messages from other programs can still quote a secret, so known secrets and anything
+//! that looks like one are redacted from every string.
 
 use std::fs;
 use std::path::Path;
@@ -17,8 +19,8 @@ use crate::certificates::write_private;
 use crate::commands::check::anonymous;
 use crate::error::{CliError, Context, Result};
 
-/// What looks like a secret, after the first group, which is kept: the user of a URL with the password, its query, a user's
-/// key, an id of AWS, a line of a PEM file as numbers, and a long word.
+/// Patterns for likely secrets, in order: URL credentials, a URL query, a user's access key, an AWS
+/// key id, a PEM line printed as bytes, and any very long word. The first capture group is kept.
 const PATTERNS: [&str; 6] = [
     r"(://)[^\s`]*@",
     r"(://[^\s`?]*\?)[^\s`]+",
@@ -29,20 +31,20 @@ const PATTERNS: [&str; 6] = [
 ];
 /// A variable with one of these in its name holds a secret.
 const SECRET_WORDS: [&str; 5] = ["KEY", "TOKEN", "SECRET", "PASSWORD", "CONNECTION_STRING"];
-/// The bundle says which variables with one of these in their names are set.
+/// The bundle lists the names of the environment variables that contain one of these.
 const LISTED_WORDS: [&str; 11] = [
     "COHORT_", "AWS_", "AZURE_", "GOOGLE_", "HF_", "UV_", "PIP_", "CUDA_", "NCCL_", "SSL_",
     "_PROXY",
 ];
 
-/// Takes secrets out of texts.
+/// Removes secrets from strings.
 pub(super) struct Secrets {
     settings: Settings,
     patterns: Vec<Regex>,
 }
 
 impl Secrets {
-    /// Those in the settings, in the token's file and in variables.
+    /// Collects the known secrets from the settings, the token file and the environment.
     pub(super) fn of(config: &ClusterConfig) -> Result<Self> {
         let mut settings = Settings::of(config);
         let token = api::protocol::connect::read_token(&config.cluster.token_file);
@@ -58,7 +60,7 @@ impl Secrets {
         self.patterns.iter().fold(self.settings.hide(text), hide)
     }
 
-    /// Also takes the user's name out of paths.
+    /// Redacts every string in `value`, and also removes the user's name from paths.
     fn hide_all(&self, value: &mut Value) {
         match value {
             Value::String(text) => *text = anonymous(&self.hide(text)),
@@ -69,20 +71,21 @@ impl Secrets {
     }
 }
 
-/// The names and the values of the variables with one of these words in their names.
+/// Returns the name and value of each environment variable whose name contains one of `words`.
 fn variables(words: &[&str]) -> Vec<(String, String)> {
     let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
     let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     all.filter(|(name, _)| words.iter().any(|word| name.to_uppercase().contains(word))).collect()
 }
 
-/// Writes the file. Only its owner can read it.
+/// Writes the bundle to a file that only its owner can read.
 pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<()> {
     // The file is renamed into place, which would replace `/dev/stdout` itself.
     if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
         let text = format!("--bundle {}: found a folder, a link or a device", path.display());
         return Err(CliError::usage(text).with_hint("name a file, such as cohort-doctor.json"));
     }
+
     let is_bundle = |text: &[u8]| {
         serde_json::from_slice::<Value>(text).is_ok_and(|it| it["findings"].is_array())
     };
@@ -90,10 +93,13 @@ pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<
         let text = format!("--bundle {}: this file exists, and is no bundle", path.display());
         return Err(CliError::usage(text).with_hint("name a new file, such as cohort-doctor.json"));
     }
-    // The secrets of a file that cannot be read are not known, and the error can quote any of its lines.
+
+    // The error can quote any line of an unreadable file, whose secrets are unknown and so cannot
+    // be redacted.
     if let Some(error) = &mut facts.settings_error {
         *error = "the settings or the token cannot be used; `cluster doctor` prints why".to_owned();
     }
+
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let release = read("/etc/os-release");
     let system = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
@@ -110,6 +116,7 @@ pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<
         "settings": secrets.settings.shown,
         "variables": Vec::from_iter(variables(&LISTED_WORDS).into_iter().map(|(name, _)| name)),
     });
+
     secrets.hide_all(&mut bundle);
     write_private(path, format!("{bundle:#}\n").as_bytes())
 }
@@ -131,6 +138,7 @@ mod tests {
         ] {
             assert_eq!(secrets.hide(text), expected);
         }
+
         let plain =
             "`/var/lib/cohort/worker-gpu-host-17/host.key` at https://c1:7080; is it running?";
         assert_eq!(secrets.hide(plain), plain);

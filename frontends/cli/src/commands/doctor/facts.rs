@@ -1,4 +1,5 @@
-//! What the doctor has found out, before it is judged. Errors are messages for the user.
+//! The raw facts that `cluster doctor` gathers, before they are turned into findings. Errors are
+//! stored as messages for the user.
 
 use api::diagnosis::host::HostFacts;
 use api::protocol::renewal::State;
@@ -7,65 +8,67 @@ use client::ClusterStatus;
 use coordinator_core::kinds::backup::BackupStatus;
 use serde::Serialize;
 
-/// All of it.
+/// Everything that was gathered about this host and the cluster.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Facts {
     /// Why the settings, the login or the token cannot be used.
     pub(super) settings_error: Option<String>,
-    /// Whether the token's file is yet to be created, which `cluster up` does.
+    /// True if the token file does not exist yet. `cluster up` creates it.
     pub(super) lacks_token: bool,
     pub(super) scope: Scope,
-    /// This host.
+    /// The host on which `cluster doctor` runs.
     pub(super) own: HostFacts,
     pub(super) contacts: Vec<Contact>,
-    /// Absent: no coordinator has answered.
+    /// `None` if no coordinator responded.
     pub(super) status: Option<ClusterStatus>,
-    /// Absent: the leader has not answered.
+    /// `None` if the leader did not respond.
     pub(super) team: Option<Team>,
-    /// Why it has not, although there is one.
+    /// The error, if there is a leader but querying it failed.
     pub(super) team_error: Option<String>,
 }
 
-/// How much was looked at.
+/// How much of the cluster was examined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Scope {
-    /// This host, because no cluster is known.
+    /// Only this host, because no cluster is configured.
     #[default]
     NoCluster,
-    /// This host, because its `cluster up` does not run.
+    /// Only this host, because its `cluster up` is not running.
     Stopped,
-    /// This host, as the user has asked.
+    /// Only this host, because of `--host-only`.
     Host,
     Cluster,
 }
 
-/// One address of a coordinator.
+/// The result of contacting one coordinator address.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Contact {
     pub(super) address: String,
-    /// Whether it is no loopback address.
+    /// True unless the address is a loopback address.
     pub(super) is_public: bool,
-    /// Why it has not answered.
+    /// The error, if the coordinator did not respond.
     pub(super) error: Option<String>,
-    /// Whether that is because of the credentials or a certificate.
+    /// Whether `error` was caused by the credentials or a certificate.
     pub(super) is_denied: bool,
-    /// 0: it has not answered.
+    /// The coordinator's node id, or 0 if it did not respond.
     pub(super) node: u64,
-    /// How far its clock is ahead of this host's; absent: it does not tell.
+    /// How far the coordinator's clock is ahead of this host's. `None` if it did not report its
+    /// time.
     pub(super) ahead_ms: Option<i64>,
-    /// The URL of its HTTP port; absent: it has none.
+    /// The URL of the coordinator's HTTP port, if it has one.
     pub(super) http: Option<String>,
     pub(super) http_error: Option<String>,
-    /// Its own host, and those of its workers. Only administrators get them.
+    /// The hosts of the coordinator and its workers. Only reported to administrators.
     pub(super) hosts: Vec<HostFacts>,
-    /// The same for the buckets that are open without a claim.
+    /// The buckets that are accessible although no project has claimed them. Only reported to
+    /// administrators.
     pub(super) open_buckets: Vec<String>,
-    /// Why some may be missing; empty: none is.
+    /// Why `open_buckets` may be incomplete. Empty if it is complete.
     pub(super) buckets_error: String,
 }
 
-/// What the leader knows.
+/// Cluster-wide facts from the leader.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Team {
     pub(super) is_administrator: bool,
@@ -74,12 +77,13 @@ pub(super) struct Team {
     /// The number of users.
     pub(super) users: usize,
     pub(super) workers: Vec<WorkerView>,
-    /// The backup schedules: the name of each, whether it is stopped, and its status. Only administrators get them.
+    /// `(name, is_stopped, status)` for each backup schedule. Only reported to administrators.
     pub(super) backups: Vec<(String, bool, BackupStatus)>,
-    /// When they were read.
+    /// When `backups` was read.
     pub(super) now_ms: u64,
-    /// The states of the tokens and of the signing keys, by their numbers. Only administrators get them.
+    /// The states of the cluster tokens and of the signing keys, each indexed by number. Only
+    /// reported to administrators.
     pub(super) renewed: [Vec<State>; 2],
-    /// Why the leader cannot read them.
+    /// The error, if the leader cannot read its tokens or signing keys.
     pub(super) keys_error: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Judges the facts. It is a pure function: no file, socket or clock is read here.
+//! Turns the facts that `cluster doctor` gathered into findings with advice. This module is pure:
+//! it reads no file, socket or clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,19 +15,19 @@ use serde::Serialize;
 use self::State::{Failed, Passed, Skipped, Warning};
 use super::facts::{Contact, Facts, Scope, Team};
 
-/// With less space, a disk counts as full.
+/// A disk with less free space counts as full.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// With less, one environment of Python may not fit.
+/// With less free space, a single Python environment may not fit.
 const FREE_BYTES_LOW: u64 = 5 << 30;
-/// Clocks that differ more put logs and metrics out of order. Less could be the delay of the network.
+/// More clock skew than this puts logs and metrics out of order. Less could just be network delay.
 const SKEW_LOW_MS: u64 = 5_000;
-/// Then new certificates and signed requests are refused.
+/// With more clock skew than this, new certificates and signed requests are refused.
 const SKEW_MAX_MS: u64 = 300_000;
-/// So many open buckets are named. The bundle has all.
+/// The maximum number of open buckets to name in a finding. The bundle lists all of them.
 const BUCKETS_MAX: usize = 50;
 const OWN: &str = "this host";
 
-/// What is checked. Causes come before their effects.
+/// The subject of a finding. Likely causes are ordered before their effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Check {
@@ -43,13 +44,13 @@ pub(super) enum Check {
     Backups,
 }
 
-/// How a check has ended.
+/// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum State {
     Passed,
     Skipped,
-    /// It works for now, or for most uses.
+    /// Things work for now, or for most uses.
     Warning,
     Failed,
 }
@@ -58,7 +59,7 @@ api::displayed_as_written!(Check);
 api::displayed_as_written!(State);
 
 impl Check {
-    /// The exit code if it is the first that fails.
+    /// Returns the exit class to use if this is the first check that fails.
     pub(super) fn exit_class(self) -> ExitClass {
         match self {
             Self::Settings => ExitClass::Usage,
@@ -74,17 +75,18 @@ impl Check {
 pub(super) struct Finding {
     pub(super) check: Check,
     pub(super) state: State,
-    /// Where it holds; none: for the whole cluster.
+    /// The hosts that the finding applies to. Empty if it applies to the whole cluster.
     pub(super) hosts: Vec<String>,
     pub(super) detail: String,
-    /// What to do. Empty if it has passed.
+    /// How to fix the problem. Empty if the check passed.
     pub(super) advice: String,
 }
 
-/// The findings, in the order of their checks.
+/// Runs all checks, and returns the findings sorted by [`CheckKind`].
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut report = Report::default();
     report.settings(facts);
+
     let mut hosts = facts.contacts.iter().flat_map(|it| &it.hosts).chain([&facts.own]);
     let store_advice = match hosts.any(|it| !it.store_uri.is_empty() && it.store_error.is_none()) {
         true => {
@@ -93,6 +95,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         false => "correct what this names, or [store] in cluster.toml; see docs/guides/storage.md",
     };
     report.host(OWN, &facts.own, true, store_advice);
+
     let mut seen = BTreeSet::new();
     let answering = facts.contacts.iter().filter(|it| it.error.is_none() && seen.insert(it.node));
     let answering = Vec::from_iter(answering);
@@ -102,6 +105,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         }
         report.http(contact);
     }
+
     report.untested_store(facts);
     report.coordinators(facts);
     report.clocks(facts, &answering);
@@ -113,6 +117,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         report.kernels(team, &answering);
         report.backups(team);
     }
+
     let mut all = report.0;
     all.sort_by_key(|one| one.check);
     all
@@ -130,7 +135,8 @@ fn name(contact: &Contact, host: &HostFacts) -> String {
 struct Report(Vec<Finding>);
 
 impl Report {
-    /// Hosts with the same finding share it. `host` is empty for the whole cluster.
+    /// Adds a finding, or adds `host` to an identical one. `host` is empty for cluster-wide
+    /// findings.
     fn add(&mut self, check: Check, state: State, host: &str, detail: &str, advice: &str) {
         let hosts = Vec::from_iter((!host.is_empty()).then(|| host.to_owned()));
         match self.0.iter_mut().find(|it| it.check == check && it.detail == detail) {
@@ -167,6 +173,7 @@ impl Report {
             (None, Scope::Host | Scope::Cluster) => (Passed, "valid", ""),
         };
         self.add(Check::Settings, state, OWN, detail, advice);
+
         if facts.settings_error.is_none()
             && facts.scope == Scope::Host
             && facts.own.store_uri.is_empty()
@@ -182,7 +189,8 @@ impl Report {
         }
     }
 
-    /// A login has no store of its own, and only administrators hear of that of the hosts.
+    /// Reports if no host tested the store. A `cluster login` client has no direct store access,
+    /// and only administrators see the other hosts' results.
     fn untested_store(&mut self, facts: &Facts) {
         if facts.team.is_some() && self.0.iter().all(|one| one.check != Check::Store) {
             let advice = "ask an administrator to run `cluster doctor`";
@@ -205,10 +213,12 @@ impl Report {
                 self.add(Check::Certificates, Failed, name, why, &advice);
             }
         }
+
         for file in &host.open_files {
             let detail = format!("every user of the host can read `{}`", file.display());
             self.add(Check::Secrets, Warning, name, &detail, "run `chmod 600` on it");
         }
+
         let uri = &host.store_uri;
         match &host.store_error {
             Some(why) => self.add(
@@ -221,6 +231,7 @@ impl Report {
             None if uri.is_empty() => {}
             None => self.add(Check::Store, Passed, name, &format!("`{uri}` works"), ""),
         }
+
         let is_low = |disk: &&Disk| disk.free_bytes < FREE_BYTES_LOW;
         for Disk { folder, free_bytes } in host.disks.iter().filter(is_low) {
             let state = if *free_bytes < FREE_BYTES_MIN { Failed } else { Warning };
@@ -232,6 +243,7 @@ impl Report {
             let detail = format!("more than {} free", bytes(FREE_BYTES_LOW));
             self.add(Check::Disk, Passed, name, &detail, "");
         }
+
         for problem in &host.python_problems {
             let advice = "do this if jobs are to use these packages; see docs/guides/python.md";
             self.add(Check::Python, Warning, name, problem, advice);
@@ -282,6 +294,7 @@ impl Report {
             };
             self.add(check, if works { Warning } else { Failed }, address, why, advice);
         }
+
         let has_answer = facts.contacts.iter().any(|it| it.error.is_none());
         let why = match &facts.status {
             Some(status) if !works => Some(status.to_string()),
@@ -294,13 +307,14 @@ impl Report {
         }
     }
 
-    /// The leader's clock counts: it stamps the records.
+    /// Compares all clocks with the leader's, because the leader timestamps the records.
     fn clocks(&mut self, facts: &Facts, answering: &[&Contact]) {
         let leader = facts.status.as_ref().and_then(|it| it.leader).map(|node| node.0);
         let first = answering.iter().find(|it| Some(it.node) == leader).or(answering.first());
         let Some((first, base)) = first.and_then(|it| Some((coordinator(it), it.ahead_ms?))) else {
             return;
         };
+
         let mut all = vec![(OWN.to_owned(), 0)];
         for contact in answering {
             let Some(ahead) = contact.ahead_ms else { continue };
@@ -308,6 +322,7 @@ impl Report {
             let workers = contact.hosts.iter().filter(|host| !host.worker.is_empty());
             all.extend(workers.map(|it| (name(contact, it), ahead.saturating_add(it.ahead_ms))));
         }
+
         for (host, ahead) in all {
             let skew = ahead.abs_diff(base);
             if skew <= SKEW_LOW_MS {
@@ -315,6 +330,7 @@ impl Report {
                 self.add(Check::Clocks, Passed, &host, &detail, "");
                 continue;
             }
+
             let side = if ahead > base { "ahead of" } else { "behind" };
             let detail = format!(
                 "its clock is {} {side} that of {first}",
@@ -336,6 +352,7 @@ impl Report {
             let advice = "start one with `cluster worker` or `cluster join`";
             self.add(Check::Workers, Warning, "", "there is no worker, so nothing can run", advice);
         }
+
         let hosts = BTreeSet::from_iter(team.workers.iter().map(|it| &it.host));
         for WorkerView { name, state, reason, resources, .. } in &team.workers {
             let shown = format!("worker {name}");
@@ -345,14 +362,17 @@ impl Report {
                 let advice = "set worker.data_address to an address that the other workers reach";
                 self.add(Check::Addresses, Warning, &shown, detail, advice);
             }
-            let found =
-                answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
+
+            let mut reported_hosts = answering.iter().flat_map(|node| &node.hosts);
+            let worker_host = reported_hosts.find(|host| host.worker == name.as_str());
             let unhealthy = format!("it gets no work: {reason}");
-            let isolation =
-                found.map(|it| &it.isolation).filter(|it| team.are_roles_on && !it.serves_all());
-            let limit = isolation.map(|it| format!("it {}", it.limit())).unwrap_or_default();
-            let is_dedicated = isolation.is_some_and(|it| it.project.is_some());
-            let (state, detail, advice) = match (state, found) {
+            let isolation = worker_host
+                .map(|host| &host.isolation)
+                .filter(|isolation| team.are_roles_on && !isolation.serves_all());
+            let limit = isolation.map(|isolation| format!("it {}", isolation.limit())).unwrap_or_default();
+            let is_dedicated = isolation.is_some_and(|isolation| isolation.project.is_some());
+
+            let (state, detail, advice) = match (state, worker_host) {
                 (WorkerState::Away, _) => (
                     Warning,
                     "it is not connected",
@@ -390,11 +410,14 @@ impl Report {
         }
     }
 
-    /// On one machine, the workers are next to the coordinator's token anyway.
+    /// Warns about workers that hold the cluster token instead of their own identity.
+    /// Single-machine clusters are exempt, because the coordinator's token is on the workers' host
+    /// anyway.
     fn tokens(&mut self, team: &Team, answering: &[&Contact]) {
         if !team.are_roles_on || !answering.iter().any(|it| it.is_public) {
             return;
         }
+
         for worker in team.workers.iter().filter(|it| it.attached && !it.has_identity) {
             let detail =
                 "it has the cluster's token, so its host can do everything, and cannot be revoked";
@@ -409,6 +432,7 @@ impl Report {
                 error.split_once(": ").unwrap_or((error, "see the leader's log"));
             self.add(Check::Secrets, Failed, "", detail, advice);
         }
+
         let [tokens, keys] = &team.renewed;
         for (subject, states) in [(Subject::Token, tokens), (Subject::SigningKey, keys)] {
             let (noun, command) = (subject.noun(), subject.command());
@@ -421,6 +445,7 @@ impl Report {
                 self.add(Check::Secrets, Warning, "", &detail, &advice);
             }
         }
+
         if tokens.len() > 1 && keys.first() == Some(&renewal::State::Current) {
             let detail = "the first token is also signing key 0, which is in use, so whoever has it can forge users' keys";
             let advice = "run `cluster signing-key renew`, then `cluster signing-key retire`; see docs/guides/renewal.md";
@@ -475,6 +500,7 @@ impl Report {
         names.extend(
             (open.len() > BUCKETS_MAX).then(|| format!("{} more", open.len() - BUCKETS_MAX)),
         );
+
         let mut found = match (team.is_administrator, names.is_empty()) {
             (false, _) => "an administrator's doctor names them".to_owned(),
             (true, true) => "found none".to_owned(),
@@ -483,6 +509,7 @@ impl Report {
         if let Some(contact) = answering.iter().find(|it| !it.buckets_error.is_empty()) {
             found += &format!(", but cannot list the others: {}", contact.buckets_error);
         }
+
         let (state, detail, advice) = match (team.are_roles_on, team.are_roles_strict) {
             (true, true) => {
                 (Passed, "a bucket that no project has claimed is closed".to_owned(), "")

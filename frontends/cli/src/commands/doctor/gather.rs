@@ -1,4 +1,5 @@
-//! Gathers the facts. It contacts only the coordinators and the store that the settings name.
+//! Gathers the facts for `cluster doctor`. Contacts only the coordinators and the store that the
+//! settings name.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,16 +23,17 @@ use crate::embedded::probe_store;
 use crate::error::{CliError, Context, Result};
 use crate::http;
 
-/// Time for the whole probe of the store.
+/// The time limit for the whole store probe.
 const PROBE_WAIT: Duration = Duration::from_secs(60);
 
-/// The facts, and the settings that hold on this host.
+/// Returns the facts, and the effective settings of this host.
 pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts, ClusterConfig)> {
     let (mut facts, mut config) = (Facts::default(), ClusterConfig::default());
     config.cluster.dir = cluster_dir(global);
     let (mut store_uri, mut store_error, mut file) = (String::new(), None, None);
+
     match Access::find(global).and_then(|(access, store)| settings(global, access, store)) {
-        // Nobody has named a cluster, and there is none.
+        // No cluster was specified, and none exists in the default folder.
         Err(error) if error.class() == ExitClass::Unavailable && global.dir.is_none() => {}
         Err(error) => facts.settings_error = Some(error.message().to_owned()),
         Ok((access, found)) => {
@@ -40,6 +42,7 @@ pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts
                 is_host_only && !access.tls.is_enabled() && !access.token_file.exists();
             let error = access.token().err().filter(|_| !facts.lacks_token);
             facts.settings_error = error.map(|error| error.message().to_owned());
+
             facts.scope = match (is_host_only, access.is_stopped(global)) {
                 (true, _) => Scope::Host,
                 (false, true) => Scope::Stopped,
@@ -48,7 +51,9 @@ pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts
             if facts.scope == Scope::Cluster && facts.settings_error.is_none() {
                 ask_cluster(&access, &mut facts).await;
             }
-            // A login uses the store through the coordinators. The probe would create a folder that is missing.
+
+            // Skip the probe for a `cluster login` client, which uses the store through the
+            // coordinators, and for a missing folder, which the probe would create.
             let folder = access.store_uri.strip_prefix("file://").map(Path::new);
             let is_unused = folder.is_some_and(|it| it.is_absolute() && !it.exists());
             if !access.store_uri.is_empty() && !is_unused {
@@ -56,16 +61,19 @@ pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts
             }
         }
     }
+
     let packages = config.worker.packages.clone();
     let python = tokio::task::spawn_blocking(move || worker::python_support(packages.as_deref()));
     let python = python.await.or_internal("cannot look for Python")?;
+
     let mut own = HostFacts::gather(&config, &store_uri, store_error);
     own.check_file(&config, file.as_deref());
     facts.own = HostFacts { pythons: python.found, python_problems: python.problems, ..own };
     Ok((facts, config))
 }
 
-/// The cluster.toml, if there is one, with what `cluster up` or the login have put in its place.
+/// Loads cluster.toml, if there is one, and applies the overrides from `cluster up` or
+/// `cluster login`.
 fn settings(
     global: &Global,
     access: Access,
@@ -83,7 +91,7 @@ fn settings(
 async fn probe(config: &ClusterConfig) -> Option<String> {
     let probed = async {
         probe_store(config).await?;
-        // A policy can allow objects and forbid listings.
+        // Also test listing, because a policy can allow object access but forbid listings.
         Ok::<_, CliError>(Store::open(&config.store, &config.store_uri())?.list("probe").await?)
     };
     match tokio::time::timeout(PROBE_WAIT, probed).await {
@@ -93,7 +101,7 @@ async fn probe(config: &ClusterConfig) -> Option<String> {
 }
 
 async fn ask_cluster(access: &Access, facts: &mut Facts) {
-    // Before the hosts are examined, so that every worker in the list is asked.
+    // List the workers before examining the hosts, so that every listed worker is examined.
     if let Ok(client) = access.connect().await {
         facts.status = client.status().await.ok();
         if facts.status.as_ref().is_some_and(|it| it.has_majority()) {
@@ -103,6 +111,7 @@ async fn ask_cluster(access: &Access, facts: &mut Facts) {
             }
         }
     }
+
     facts.contacts = contact_all(access, access.coordinators.clone()).await;
     let is_known = |node: u64, address: &str| {
         facts.contacts.iter().any(|it| it.node == node || it.address == address)
@@ -116,12 +125,13 @@ async fn ask_cluster(access: &Access, facts: &mut Facts) {
 async fn team(client: &ClusterClient) -> Result<Team, ClientError> {
     let rights = client.whoami().await?;
     let schedules = match client.all::<BackupSchedule>().await {
-        // A leader of an earlier release does not know the kind.
+        // A leader running an older release does not know this record kind.
         Err(ClientError::Invalid(_)) => Vec::new(),
         found => found?,
     };
     let backups =
         schedules.into_iter().map(|it| (it.id, it.desired != Desired::Running, it.status));
+
     let (mut renewed, mut keys_error) = ([Vec::new(), Vec::new()], None);
     let subjects = [Subject::Token, Subject::SigningKey].into_iter().enumerate();
     for (index, subject) in subjects.filter(|_| rights.is_administrator) {
@@ -129,12 +139,13 @@ async fn team(client: &ClusterClient) -> Result<Team, ClientError> {
             client.execute(&Command::Renewal { subject, step: Step::List }).await;
         match listed {
             Ok(answer) => renewed[index] = answer.all.iter().map(|it| it.state).collect(),
-            // A leader of an earlier release does not know the command.
+            // A leader running an older release does not know this command.
             Err(ClientError::Invalid(_)) => {}
             Err(ClientError::Conflict(text)) => keys_error = Some(text),
             Err(error) => return Err(error),
         }
     }
+
     Ok(Team {
         renewed,
         keys_error,
@@ -148,7 +159,7 @@ async fn team(client: &ClusterClient) -> Result<Team, ClientError> {
     })
 }
 
-/// All at the same time.
+/// Queries all coordinators concurrently.
 async fn contact_all(access: &Access, addresses: Vec<Address>) -> Vec<Contact> {
     let ask = |address: Address| tokio::spawn(contact(access.clone(), address));
     let mut all = Vec::new();
@@ -161,6 +172,7 @@ async fn contact_all(access: &Access, addresses: Vec<Address>) -> Vec<Contact> {
 async fn contact(access: Access, address: Address) -> Contact {
     let is_public = !address.resolve().is_ok_and(|found| found.ip().is_loopback());
     let mut found = Contact { address: address.to_string(), is_public, ..Contact::default() };
+
     let asked = async {
         let only = std::slice::from_ref(&address);
         Ok::<_, CliError>(ClusterClient::new(only, &access.tls, &access.token()?)?.examine().await?)
@@ -172,6 +184,7 @@ async fn contact(access: Access, address: Address) -> Contact {
             return Contact { error: Some(error.message().to_owned()), is_denied, ..found };
         }
     };
+
     found.node = reply.node;
     (found.open_buckets, found.buckets_error) = (reply.open_buckets, reply.buckets_error);
     if reply.time_ms == 0 {
@@ -181,8 +194,10 @@ async fn contact(access: Access, address: Address) -> Contact {
         (reply.time_ms > 0).then(|| reply.time_ms.wrapping_sub(api::now_ms()).cast_signed());
     found.hosts =
         reply.hosts_json.iter().filter_map(|it| serde_json::from_slice(it).ok()).collect();
+
     found.http = reply.http.parse().ok().map(|listen| http_url(listen, &address));
-    // The loopback of another host is not this one's.
+    // Plain HTTP listens on loopback, which cannot be reached if the coordinator is on another
+    // host.
     if let Some(url) = found.http.as_deref().filter(|url| url.starts_with("https:") || !is_public) {
         let answered = http::ping(&access, url).await.and_then(|answered| answered);
         found.http_error = answered.err().map(|error| error.message().to_owned());

@@ -6,11 +6,11 @@ use serde_json::{Map, Value, json};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Asynchronous requests")]
 pub(super) struct Asynchronous {
-    /// Take requests that wait in a queue, with payloads of up to 1 GiB: see `cluster predict --async`. The options below imply
-    /// it [default: unchanged].
+    /// Accept queued requests, with payloads of up to 1 GiB: see `cluster predict --async`. The
+    /// options below imply this [default: unchanged].
     #[arg(long = "async")]
     is_on: bool,
-    /// Take no more of them. Those that wait are still answered.
+    /// Stop accepting queued requests. Those already in the queue are still processed.
     #[arg(long, conflicts_with_all = ["is_on", "async_output", "async_failures", "async_concurrency", "async_backlog", "success_topic", "error_topic"])]
     no_async: bool,
     /// Where outputs go [default: s3://cohort/async/ENDPOINT at first, else unchanged].
@@ -19,22 +19,22 @@ pub(super) struct Asynchronous {
     /// Where failures go [default: with the outputs at first, else unchanged].
     #[arg(long, value_name = "URI")]
     async_failures: Option<String>,
-    /// Most requests that each replica gets at the same time [default: 4 at first, else unchanged].
+    /// Maximum number of concurrent requests per replica [default: 4 at first, else unchanged].
     #[arg(long, value_name = "NUMBER")]
     async_concurrency: Option<u32>,
-    /// With so many requests that wait, more are refused [default: 100000 at first, else unchanged].
+    /// Refuse new requests once this many are queued [default: 100000 at first, else unchanged].
     #[arg(long, value_name = "NUMBER")]
     async_backlog: Option<u32>,
-    /// Announce each output to the triggers of this topic; "" ends it [default: unchanged].
+    /// Announce each output to the triggers of this topic; "" turns this off [default: unchanged].
     #[arg(long, value_name = "TOPIC")]
     success_topic: Option<String>,
-    /// The same for each failure.
+    /// Like --success-topic, for failures.
     #[arg(long, value_name = "TOPIC")]
     error_topic: Option<String>,
 }
 
 impl Asynchronous {
-    /// The change of [`api::spec::serving::Asynchronous`], if any.
+    /// Returns a JSON patch for [`api::spec::serving::Asynchronous`], or `None` if no flag is set.
     pub(super) fn patch(&self) -> Option<Value> {
         let given = |members: &[(&str, Option<Value>)]| -> Map<String, Value> {
             members
@@ -42,9 +42,10 @@ impl Asynchronous {
                 .filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?)))
                 .collect()
         };
-        let text = |text: &Option<String>| {
-            text.as_ref().map(|text| json!(Some(text).filter(|it| !it.is_empty())))
+        let text = |flag: &Option<String>| {
+            flag.as_ref().map(|value| json!(Some(value).filter(|value| !value.is_empty())))
         };
+
         let topics =
             given(&[("success", text(&self.success_topic)), ("error", text(&self.error_topic))]);
         let changes = given(&[
@@ -54,6 +55,7 @@ impl Asynchronous {
             ("backlog_max", self.async_backlog.map(Value::from)),
             ("topics", (!topics.is_empty()).then(|| topics.into())),
         ]);
+
         match self.no_async {
             true => Some(Value::Null),
             false => (self.is_on || !changes.is_empty()).then(|| changes.into()),

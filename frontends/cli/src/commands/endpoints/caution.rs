@@ -1,4 +1,5 @@
-//! The options of `cluster deploy` that try a model before it gets all requests, and `cluster shadow`.
+//! Safe deployments: the canary, linear, rolling and shadow options of `cluster deploy`, which test
+//! a model before it gets all traffic. Also implements `cluster shadow`.
 
 use api::Name;
 use api::records::KIND_ENDPOINT;
@@ -22,23 +23,24 @@ const BAKE: Span = Span::seconds(60);
 #[derive(Debug, Args)]
 #[group(id = "caution")]
 pub(super) struct Options {
-    /// Give the model this percentage of the requests first, and then all.
+    /// Send the new model this percentage of the requests first, and then all of them.
     #[arg(long, value_name = "PERCENT", value_parser = percentage::<99>, group = "shift", help_heading = HEADING)]
     canary: Option<u32>,
-    /// Give it this percentage more in each step.
+    /// Shift this percentage of the requests to the new model in each step.
     #[arg(long, value_name = "PERCENT", value_parser = percentage::<100>, group = "shift", help_heading = HEADING)]
     linear: Option<u32>,
-    /// The same, and old replicas end after each step, so that fewer slots are needed.
+    /// Like --linear, but stop old replicas after each step, so that fewer slots are needed.
     #[arg(long, value_name = "PERCENT", value_parser = percentage::<100>, group = "shift", help_heading = HEADING)]
     rolling: Option<u32>,
-    /// How long each step is watched. Without one of the options above, all requests move in one step [default: 1m].
+    /// How long to monitor each step. Without one of the options above, all requests move in one
+    /// step [default: 1m].
     #[arg(long, value_name = "TIME", help_heading = HEADING)]
     bake: Option<Span>,
     /// Also roll back if this alarm is raised, not only if the model fails more often than the old one. May be repeated.
     #[arg(long, value_name = "NAME", help_heading = HEADING)]
     alarm: Vec<String>,
-    /// Only send it copies of this percentage of the requests, and compare its answers; see `cluster shadow` [default:
-    /// 100].
+    /// Only send the new model copies of this percentage of the requests, and compare its
+    /// responses; see `cluster shadow` [default: 100].
     #[arg(
         long,
         value_name = "PERCENT",
@@ -68,6 +70,7 @@ impl Options {
         if shift.is_none() && self.bake.is_none() && self.alarm.is_empty() {
             return self.shadow.map(Caution::Shadow);
         }
+
         let seconds = self.bake.unwrap_or(BAKE).as_millis().div_ceil(1_000);
         Some(Caution::Rollout(Strategy {
             shift: shift.unwrap_or_default(),
@@ -80,11 +83,12 @@ impl Options {
     }
 }
 
-/// Waits until the rollout of an endpoint has ended, if it has one, and prints its steps.
+/// Waits for the endpoint's rollout to end, if it has one, and prints each step.
 pub(super) async fn follow(client: &ClusterClient, begun: &EndpointRecord) -> Result<()> {
     if begun.status.rollout().is_none() {
         return Ok(());
     }
+
     let (name, number, mut said) = (&begun.id, begun.spec.deployment.number, String::new());
     let has_ended = |now: &EndpointRecord| {
         let rollout = now.status.rollout().filter(|_| now.spec.deployment.number == number);
@@ -100,6 +104,7 @@ pub(super) async fn follow(client: &ClusterClient, begun: &EndpointRecord) -> Re
         }
         rollout.is_none()
     };
+
     match client.wait_until(KIND_ENDPOINT, name, has_ended).await? {
         Some(now) if now.spec.deployment.number != number => Err(CliError::new(
             api::ExitClass::Unavailable,
@@ -116,12 +121,12 @@ pub(super) async fn follow(client: &ClusterClient, begun: &EndpointRecord) -> Re
 pub struct Shadow {
     /// The endpoint. `cluster deploy MODEL --name ENDPOINT --shadow` gives it a shadow.
     endpoint: Name,
-    /// Then remove the shadow.
+    /// Also remove the shadow.
     #[arg(long)]
     end: bool,
 }
 
-/// `cluster shadow ENDPOINT`.
+/// Runs `cluster shadow ENDPOINT`, which compares the shadow's responses with production's.
 pub async fn shadow(global: &Global, args: &Shadow) -> Result<()> {
     let (client, name) = (connect(global).await?, &args.endpoint);
     let endpoint = client.record::<Endpoint>(name.as_str()).await?;
@@ -134,11 +139,13 @@ pub async fn shadow(global: &Global, args: &Shadow) -> Result<()> {
             error.with_hint(format!("`cluster deploy MODEL --name {name} --shadow` gives it one"))
         );
     };
+
     let model = &shadow.spec.model;
     if args.end {
         client.applied::<Endpoint>(Edit::EndShadow.of(name.clone())).await?;
         super::wait(&client, name, |endpoint| endpoint.status.change.is_none()).await?;
     }
+
     if global.json {
         let (variant, state) = (&shadow.spec.name, shadow.state);
         output::json(&json!({
@@ -146,6 +153,7 @@ pub async fn shadow(global: &Global, args: &Shadow) -> Result<()> {
         }));
         return Ok(());
     }
+
     let since = output::ago(report.since_ms);
     output::line(&format!(
         "`{model}` gets copies of {} of the requests of `{name}`; compared since {since}",
@@ -154,6 +162,7 @@ pub async fn shadow(global: &Global, args: &Shadow) -> Result<()> {
     if let Some(failure) = &endpoint.status.failure {
         output::line(&format!("the last failure: {}", output::cell(failure)));
     }
+
     let outcomes = report
         .outcomes()
         .map(|(outcome, count, share)| vec![outcome.into(), count.to_string(), share]);
@@ -164,6 +173,7 @@ pub async fn shadow(global: &Global, args: &Shadow) -> Result<()> {
             report.skipped
         ));
     }
+
     let times = [("production", report.production_latency), ("shadow", report.shadow_latency)];
     let times = times.into_iter().filter_map(|(of, latency)| {
         let Latency { p50_ms, p99_ms } = latency?;
@@ -174,6 +184,7 @@ pub async fn shadow(global: &Global, args: &Shadow) -> Result<()> {
         times.collect(),
         "both have not answered the same request yet",
     );
+
     output::line(&match args.end {
         true => "the shadow was removed".to_owned(),
         false => format!(

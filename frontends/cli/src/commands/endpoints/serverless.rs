@@ -1,4 +1,4 @@
-//! The options of `cluster deploy` for replicas that follow the requests.
+//! The serverless and autoscaling options of `cluster deploy`.
 
 use api::units::{ByteSize, Span};
 use clap::{Args, value_parser};
@@ -7,13 +7,16 @@ use serde_json::{Map, Value, json};
 
 #[derive(Debug, Args)]
 pub(super) struct Elasticity {
-    /// Have replicas only while there are requests; the first request waits for one. --replicas ends it.
+    /// Run replicas only while there are requests; the first request waits for one. --replicas
+    /// turns this off.
     #[arg(long, conflicts_with_all = ["replicas", "target_requests", "target_backlog"])]
     serverless: bool,
-    /// With --serverless: most requests at a time; more get the status 429 [default: 20 at first, else unchanged].
+    /// With --serverless: maximum concurrent requests; further ones get the status 429 [default: 20
+    /// at first, else unchanged].
     #[arg(long, value_name = "NUMBER", requires = "serverless")]
     max_concurrency: Option<u32>,
-    /// With --serverless: replicas that stay when it is idle [default: 0 at first, else unchanged].
+    /// With --serverless: replicas that keep running while idle [default: 0 at first, else
+    /// unchanged].
     #[arg(long, value_name = "NUMBER", requires = "serverless")]
     provisioned: Option<u32>,
     /// With --serverless: the memory of each replica, such as 2GiB; 0: no limit [default: unchanged].
@@ -23,20 +26,21 @@ pub(super) struct Elasticity {
     /// else unchanged].
     #[arg(long, value_name = "TIME")]
     idle: Option<Span>,
-    /// With --serverless or MIN..MAX: the requests that each replica should have at a time [default with --serverless:
-    /// 4 at first, else unchanged].
+    /// With --serverless or MIN..MAX: the target number of concurrent requests per replica [default
+    /// with --serverless: 4 at first, else unchanged].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..))]
     target_concurrency: Option<u32>,
-    /// With MIN..MAX: the requests in the queue for each replica [default if it is asynchronous: 10 at first, else
-    /// unchanged].
+    /// With MIN..MAX: the target number of queued requests per replica [default for asynchronous
+    /// endpoints: 10 at first, else unchanged].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..))]
     target_backlog: Option<u32>,
 }
 
 impl Elasticity {
-    /// Adds its changes of [`api::spec::serving::Serving`].
+    /// Adds these flags to a JSON patch for [`api::spec::serving::Serving`].
     pub(super) fn patch(&self, serving: &mut Map<String, Value>) {
         serving.extend(self.idle.map(|idle| ("idle".into(), json!(idle))));
+
         let changes = [
             ("max_concurrency", self.max_concurrency.map(Value::from)),
             ("per_replica", self.target_concurrency.map(Value::from)),
@@ -47,7 +51,7 @@ impl Elasticity {
         serving.extend(self.serverless.then(|| ("serverless".into(), given.collect())));
     }
 
-    /// The targets for a range of replicas.
+    /// Returns the target-tracking policies for `--replicas MIN..MAX`.
     pub(super) fn targets(&self) -> Vec<Policy> {
         let concurrency = self.target_concurrency.filter(|_| !self.serverless);
         let all = [(Metric::Concurrency, concurrency), (Metric::Backlog, self.target_backlog)];

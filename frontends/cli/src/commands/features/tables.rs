@@ -1,15 +1,17 @@
-//! `cluster features load`, `sql` and `join`: tables that go into the feature store, and that come out of it.
+//! `cluster features load`, `sql` and `join`: loads tables into the feature store, and extracts
+//! tables from it.
 
 use std::cell::Cell;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use api::protocol::row_error::RowError;
 use api::spec::buckets::is_object;
 use api::units::Span;
 use clap::Args;
-use client::features::Batches;
+use client::ClusterClient;
+use client::features::{BatchError, Batches};
 use client::offline::{SQL_BYTES_MAX, Work, named_in};
-use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::feature_group::{
     Feature, FeatureGroupRecord, FeatureGroupSpec, Target, Writes,
 };
@@ -24,14 +26,14 @@ use crate::context::connect;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// The channel with the user's table.
+/// The name of the input channel that carries the user's table.
 const TABLE: &str = "table";
 /// The file with the typed rows of a table.
 const RECORDS: &str = "records";
 const UNREAD: &str = "cannot read the records";
 const COUNTED: &str = "(rows are counted without the header and the lines above it)";
 
-/// How a table is read.
+/// Flags that control how a table is parsed.
 #[derive(Debug, Args)]
 pub struct Reading {
     /// Leave a column out. May be repeated.
@@ -43,7 +45,7 @@ pub struct Reading {
     read: Vec<String>,
 }
 
-/// `cluster features load`.
+/// Arguments of `cluster features load`.
 #[derive(Debug, Args)]
 pub struct Load {
     /// The feature group.
@@ -57,7 +59,7 @@ pub struct Load {
     only: Option<String>,
 }
 
-/// `cluster features sql`.
+/// Arguments of `cluster features sql`.
 #[derive(Debug, Args)]
 pub struct Sql {
     /// One SELECT. Besides its features, each table has the columns write_time, api_invocation_time and is_deleted.
@@ -67,15 +69,16 @@ pub struct Sql {
     output: Option<String>,
 }
 
-/// `cluster features join`.
+/// Arguments of `cluster features join`.
 #[derive(Debug, Args)]
 pub struct Join {
-    /// The rows that get features, with ids, times and usually labels: a path or s3://bucket/key.
+    /// The table to add features to, with ids, times and usually labels: a path or s3://bucket/key.
     table: String,
-    /// A feature group, and the column with its ids if that has another name than in the group. May be repeated.
+    /// A feature group, and the table's id column if its name differs from the group's. May be
+    /// repeated.
     #[arg(long, value_name = "GROUP[=COLUMN]", required = true)]
     features: Vec<String>,
-    /// The column with the time of each row. It gets no value of a later event.
+    /// The column with each row's time. A row never gets values from a later event.
     #[arg(long, value_name = "COLUMN")]
     time: String,
     /// Leave out values that were older than this [default: the expiry of each group].
@@ -93,12 +96,13 @@ impl Reading {
         !self.without.is_empty() || !self.read.is_empty()
     }
 
-    /// Work on this table.
+    /// Builds the offline task that reads `table` with these flags.
     fn work<'a>(&self, table: &str, mut task: Value) -> Result<Work<'a>> {
         let uri = address(TABLE, table)?;
         if let Some(path) = uri.strip_prefix("file://") {
             Path::new(path).metadata().or_usage(format!("cannot read `{table}`"))?;
         }
+
         let pair = |text: &String| match text.split_once('=') {
             Some((key, value)) => Ok(json!([key, value])),
             None => Err(CliError::usage(format!("--read {text}: expected KEY=VALUE"))),
@@ -109,7 +113,7 @@ impl Reading {
     }
 }
 
-/// Turns a table into records. `is_new`: all its columns become features.
+/// Converts a table into typed records. With `is_new_group`, all of its columns become features.
 pub(super) async fn read(
     global: &Global,
     spec: &FeatureGroupSpec,
@@ -130,61 +134,70 @@ pub(super) async fn load(global: &Global, args: &Load) -> Result<()> {
     let done = read(global, &group.spec, &args.table, &args.reading, false).await?;
     let only =
         args.only.as_ref().map(|it| if it == "online" { Target::Online } else { Target::Offline });
-    write(global, &client, (&args.group, group), &done, only).await
+    write(global, &client, &args.group, group, &done, only).await
 }
 
 /// Names the row of the table in the refusal of a batch. The records are in the order of their events.
-fn in_table(error: ClientError, rows: &[u64]) -> CliError {
-    CliError::from(error).reworded(|text| {
-        let named = text.strip_prefix("row ").and_then(|rest| {
-            let (number, rest) = rest.split_once(':')?;
-            let row = rows.get(number.parse::<usize>().ok()?.checked_sub(1)?)?;
-            Some(format!("row {row}:{rest} {COUNTED}"))
-        });
-        named.unwrap_or_else(|| text.to_owned())
-    })
+fn in_table(failure: BatchError, rows: &[u64]) -> CliError {
+    let error = CliError::from(failure.error);
+    let Some(RowError { row, problem }) = failure.row_error else { return error };
+
+    let index = (row as usize).checked_sub(1);
+    match index.and_then(|index| rows.get(index)) {
+        Some(table_row) => error.reworded(|_| format!("row {table_row}: {problem} {COUNTED}")),
+        None => error,
+    }
 }
 
-/// Sends the records of some files in their order, and adds what was written to `sum`.
+/// Sends the records in `files` in order, and adds the `(written, historic)` record counts to
+/// `totals`. A record is historic if the online store has a newer event.
 async fn send(
     client: &ClusterClient,
     group: &str,
     files: &[PathBuf],
-    (only, check_only): (Option<Target>, bool),
-    sum: &Cell<(u64, u64)>,
+    only: Option<Target>,
+    check_only: bool,
+    totals: &Cell<(u64, u64)>,
 ) -> Result<()> {
     for path in files {
         let mut batches = Batches::new(File::open(path).or_internal(UNREAD)?);
         while let Some(batch) = batches.read().or_internal(UNREAD)? {
             let written = client.write_batch(group, &batch, only, check_only).await;
             let written = written.map_err(|error| in_table(error, &batch.rows))?;
-            sum.set((sum.get().0 + written.records, sum.get().1 + written.historic));
+
+            let (records, historic) = totals.get();
+            totals.set((records + written.records, historic + written.historic));
         }
     }
     Ok(())
 }
 
-/// Checks all records, and returns the files of each lane.
+/// Validates all records, and splits them into *lanes*: lists of files that can be sent
+/// concurrently with each other.
 async fn check(
     client: &ClusterClient,
-    (group, record): (&str, FeatureGroupRecord),
+    group: &str,
+    record: FeatureGroupRecord,
     done: &Done,
     only: Option<Target>,
 ) -> Result<Vec<Vec<PathBuf>>> {
     let (details, path) = (&done.summary.details, done.file(RECORDS));
-    // A worker of an earlier release writes the records itself.
+    // A worker running an older release produces a ready-made records file instead of Parquet.
     if details["is_parquet"] != true {
         let files = vec![path];
-        send(client, group, &files, (only, true), &Cell::default()).await?;
+        send(client, group, &files, only, true, &Cell::default()).await?;
         return Ok(vec![files]);
     }
+
     client.write_features(group, Writes { only, check_only: true, ..Writes::default() }).await?;
     let columns: Vec<Feature> =
         serde_json::from_value(details["features"].clone()).or_internal(UNREAD)?;
     let names = Vec::from_iter(columns.into_iter().map(|it| it.name));
     let split = move || async move { features::split_table(record, &names, &path) };
     store::off_runtime(split).await.map_err(|error| match error {
-        features::Error::Invalid(text) => CliError::usage(format!("{text} {COUNTED}")),
+        features::Error::Invalid(_) | features::Error::InRow { .. } => {
+            CliError::usage(format!("{error} {COUNTED}"))
+        }
         error => CliError::internal(format!("cannot prepare the records: {error}")),
     })
 }
@@ -193,17 +206,21 @@ async fn check(
 pub(super) async fn write(
     global: &Global,
     client: &ClusterClient,
-    (group, record): (&str, FeatureGroupRecord),
+    group: &str,
+    record: FeatureGroupRecord,
     done: &Done,
     only: Option<Target>,
 ) -> Result<()> {
-    let lanes = check(client, (group, record), done, only).await;
-    let (lanes, sum) = (lanes.map_err(|it| it.with_hint("nothing was written"))?, Cell::default());
-    let sent = lanes.iter().map(|files| send(client, group, files, (only, false), &sum));
-    let sent = futures::future::try_join_all(sent).await;
-    let (records, historic) = sum.get();
+    let lanes = check(client, group, record, done, only).await;
+    let lanes = lanes.map_err(|error| error.with_hint("nothing was written"))?;
+
+    let totals = Cell::default();
+    let uploads = lanes.iter().map(|files| send(client, group, files, only, false, &totals));
+    let sent = futures::future::try_join_all(uploads).await;
+    let (records, historic) = totals.get();
     let hint = format!("at least {records} rows were written: repeat the load");
     sent.map_err(|error| error.with_hint(hint))?;
+
     let mut text = format!("wrote {} to `{group}`", api::count(records, "row"));
     if historic > 0 {
         text += &format!("; for {historic} of them, the online store has a newer event");
@@ -213,13 +230,14 @@ pub(super) async fn write(
     Ok(())
 }
 
-/// Does some work whose result is the file at `uri`.
+/// Runs an offline task, and writes its result to the file at `uri`.
 async fn to_file(global: &Global, mut work: Work<'_>, uri: &str) -> Result<()> {
     let (folder, name) = uri.rsplit_once('/').unwrap_or((".", uri));
     if !name.ends_with(".csv") && !name.ends_with(".parquet") {
         let text = format!("--output {uri}: expected a name that ends with .csv or .parquet");
         return Err(CliError::usage(text));
     }
+
     work.task["file"] = name.into();
     let done = if is_object(uri) {
         work.output = Some(folder.to_owned());
@@ -230,6 +248,7 @@ async fn to_file(global: &Global, mut work: Work<'_>, uri: &str) -> Result<()> {
         std::fs::rename(done.file(name), uri).or_usage(format!("cannot write `{uri}`"))?;
         done
     };
+
     let summary = &done.summary;
     let matched = summary.details["matched"].as_object().cloned().unwrap_or_default();
     let mut text = format!("wrote {} to {uri}", api::count(summary.rows, "row"));
@@ -245,12 +264,14 @@ pub(super) async fn sql(global: &Global, args: &Sql) -> Result<()> {
     if args.query.len() > SQL_BYTES_MAX {
         return Err(CliError::usage(format!("the query has more than {SQL_BYTES_MAX} bytes")));
     }
+
     let all = connect(global).await?.feature_groups().await?;
     let task = json!({ "do": "sql", "sql": args.query });
     let work = Work { task, groups: named_in(&args.query, &all), ..Work::default() };
     if let Some(uri) = &args.output {
         return to_file(global, work, uri).await;
     }
+
     let details = work::run(global, work, &std::env::temp_dir()).await?.summary.details;
     let (names, rows): (Vec<String>, Vec<Vec<Value>>) =
         serde_json::from_value(json!([details["columns"], details["rows"]]))
@@ -276,6 +297,7 @@ pub(super) async fn join(global: &Global, args: &Join) -> Result<()> {
         keys.push(key.unwrap_or(&group.spec.identifier).to_owned());
         groups.push(group);
     }
+
     let max_age = args.max_age.map(|age| age.0.as_secs_f64());
     let task = json!({ "do": "join", "keys": keys, "time": args.time, "max_age": max_age });
     let work = Work { groups: groups.iter().collect(), ..args.reading.work(&args.table, task)? };

@@ -1,4 +1,5 @@
-//! Runs work on tables as a command of the cluster, and fetches its result.
+//! Runs an offline feature store task (a load, query or join) as a command on the cluster, and
+//! fetches its result.
 
 use std::path::{Path, PathBuf};
 
@@ -17,17 +18,18 @@ use crate::error::{CliError, Context, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, output, waiting};
 
-/// After this time, the user is told what the command waits for.
+/// After this long, the command's status is printed, so that the user sees what it is waiting for.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Work that has succeeded.
+/// The output of a successful task.
 pub(super) struct Done {
     pub(super) summary: Summary,
     folder: TempDir,
 }
 
 impl Done {
-    /// A file of its result, unless that has gone to a bucket.
+    /// Returns the local path of a result file. Results that were written to a bucket have no local
+    /// files.
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.folder.path().join("result").join(name)
     }
@@ -43,17 +45,20 @@ impl From<WorkError> for CliError {
     }
 }
 
-/// Runs it to its end. `beside`: the folder in which the result is kept. Ctrl-C stops it.
+/// Runs `task` to completion, and downloads its result to a temporary folder in `parent_dir`.
+/// Ctrl-C stops the task.
 pub(super) async fn run(global: &Global, work: Work<'_>, beside: &Path) -> Result<Done> {
     let (access, section) = Access::find(global)?;
     let (client, store) = (access.connect().await?, Store::open(&section, &section.uri)?);
     let folder = tempfile::Builder::new().prefix(".features").tempdir_in(beside);
     let folder = folder.or_usage(format!("cannot write to `{}`", beside.display()))?;
+
     let name = named::after(&format!("features-{}", super::shown(work.task.get("do"))), "")?;
     let is_published = work.output.is_some();
     let spec = client.offline_command(&section, name, work).await?;
     let mut signals = Signals::new()?;
     let id = client.submit(&spec).await?.id;
+
     let has_ended =
         |it: &Workload<CommandSpec>| publish::phase(&it.spec.outputs, &it.status).is_terminal();
     let tell = async {
@@ -65,6 +70,7 @@ pub(super) async fn run(global: &Global, work: Work<'_>, beside: &Path) -> Resul
         let no_bar = indicatif::ProgressBar::hidden();
         waiting::print_setup_steps(&client, &no_bar, KIND_COMMAND, id.as_str()).await
     };
+
     let ended = tokio::select! {
         ended = client.wait_until(KIND_COMMAND, id.as_str(), has_ended) => ended?,
         never = tell => match never {},
@@ -74,11 +80,13 @@ pub(super) async fn run(global: &Global, work: Work<'_>, beside: &Path) -> Resul
             std::process::exit(EXIT_INTERRUPTED)
         }
     };
-    // From now on, Ctrl-C has nothing to stop but this process.
+
+    // The command has ended, so Ctrl-C now only has to end this process.
     tokio::spawn(async move {
         signals.wait().await;
         std::process::exit(EXIT_INTERRUPTED)
     });
+
     let gone = || CliError::new(ExitClass::JobStopped, format!("command `{id}` was deleted"));
     let status = ended.ok_or_else(gone)?.status;
     let saved = Tree::of_saved(&store, &id).await?;
@@ -92,12 +100,14 @@ pub(super) async fn run(global: &Global, work: Work<'_>, beside: &Path) -> Resul
         };
         return Err(CliError::new(class, text).with_hint(format!("`cluster logs {id}` shows more")));
     };
-    // The record of a published result stays, for the lineage.
+
+    // Keep the command's record if its result was published, because lineage refers to it.
     if !is_published || summary.error.is_some() {
         saved.folder(RESULT).restore(&store, &folder.path().join("result"), false).await?;
-        // A record that is left does no harm.
+        // Ignore errors, because a leftover record does no harm.
         let _ = client.delete(KIND_COMMAND, &format!("@{id}")).await;
     }
+
     if let Some(error) = &summary.error {
         return Err(CliError::usage(output::cell(error)));
     }

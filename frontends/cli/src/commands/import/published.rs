@@ -1,4 +1,5 @@
-//! Models that other commands and SageMaker's API name by their address on the hub.
+//! Imports Hugging Face models on demand, when another command or the SageMaker API refers to one
+//! by its hub URI.
 
 use std::path::PathBuf;
 
@@ -20,12 +21,15 @@ use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::hub::{self, Address, Fetched, Hub, name_after, saved};
 
-/// Raise it when a conversion gives other files, so that those of earlier releases are made again.
+/// Increase this whenever conversion produces different files, so that cached conversions are
+/// redone.
 const CONVERTER: u32 = 1;
 const TASK: &str = "HF_TASK";
 
-/// The folder with the converted model on this machine, and the address of its commit. The folder never
-/// changes, so a job that is resumed finds the same weights. `takes_any`: a model that Python serves stays as it is.
+/// Downloads and converts a model into the local cache. Returns its folder and its URI, pinned to a
+/// commit. The folder never changes, so a resumed job finds the same weights.
+///
+/// With `allow_python_models`, a model that only Python can serve is left unconverted.
 pub(in crate::commands) async fn on_this_machine(
     address: Address,
     takes_any: bool,
@@ -40,36 +44,42 @@ pub(in crate::commands) async fn on_this_machine(
     if folder.join(DESCRIPTOR_FILE).exists() {
         return Ok((folder, exact));
     }
+
     let Fetched { path, doubtful } = hub.fetch(&pinned, takes_any).await?;
     if takes_any && saved::is_for_python(&path) {
         return Ok((path, exact));
     }
-    // A model that may be incomplete must not stand for the whole one later.
+
+    // Cache a possibly incomplete model under another name, so that it is never mistaken for the
+    // complete one.
     let folder = all.join([&[name.as_str()][..], &doubtful].concat().join("--no-"));
     if folder.join(DESCRIPTOR_FILE).exists() {
         return Ok((folder, exact));
     }
+
     let unwritable = format!("cannot write to `{}` (HF_HOME chooses the folder)", all.display());
     let staged = std::fs::create_dir_all(&all).and_then(|()| Staging::new(&all));
     let staged = staged.or_usage(&unwritable)?;
     Conversion { source: Some(pinned.source), ..Conversion::default() }
         .run(&path, staged.path())?;
+
     match std::fs::rename(staged.path(), &folder) {
-        // Another process was faster.
+        // Another process finished the same conversion first.
         Err(_) if folder.join(DESCRIPTOR_FILE).exists() => {}
         renamed => renamed.or_usage(&unwritable)?,
     }
     Ok((folder, exact))
 }
 
-/// The program that serves a model for a task, whatever its files suggest.
+/// Returns the program that serves a model for `task`, overriding the task that its files suggest.
 pub(in crate::commands) fn for_task(name: api::Name, task: String) -> CommandSpec {
     let mut program = python::hub::program(name, false);
     program.environment.insert(TASK.into(), task);
     program
 }
 
-/// The version in the cluster that has this commit, for this task if one is given. It is imported if there is none.
+/// Returns the cluster's model version for this hub commit and optional `task`, importing it if
+/// necessary.
 pub(in crate::commands) async fn in_cluster(
     global: &Global,
     client: &ClusterClient,
@@ -79,6 +89,7 @@ pub(in crate::commands) async fn in_cluster(
     let hub = Hub::of_user()?;
     let pinned = hub.pin(address).await?;
     let conversion = Conversion { source: Some(pinned.source.clone()), ..Conversion::default() };
+
     let project = client.whoami().await?.project().to_owned();
     let filter = vec![
         Condition::new(&format!("tags.{SOURCE_TAG}"), Operator::Equal, conversion.tag()),
@@ -86,6 +97,7 @@ pub(in crate::commands) async fn in_cluster(
     ];
     let query = Query { kinds: vec![KIND_MODEL.into()], filter, ..Query::default() };
     let known = client.query_all::<RecordOf<Model>>(query).await?;
+
     // Other versions may have inherited the tag.
     let is_import = |it: &RecordOf<Model>| it.spec.job.is_none() && it.spec.from.is_none();
     let mut known = known.into_iter().map(|it| it.record).filter(is_import);
@@ -93,6 +105,7 @@ pub(in crate::commands) async fn in_cluster(
     if let Some(known) = known.find(|it| it.desired != Desired::Deleted && task_of(it) == task) {
         return Ok(known);
     }
+
     let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned, true).await?.path);
     let (access, section) = Access::find(global)?;
     let folder = staging(global, &access)?;
@@ -100,7 +113,8 @@ pub(in crate::commands) async fn in_cluster(
         saved::copy(&path, folder.path())?;
         let mut program = python::hub::program(name.clone(), python::hub::writes_text(&path));
         if let Some(task) = task {
-            // The same files would be the same version.
+            // Write the task to a file, because identical files would be registered as the same
+            // version.
             std::fs::write(folder.path().join("task.txt"), &task)
                 .or_internal("cannot write the task")?;
             program = for_task(name.clone(), task);
@@ -114,6 +128,7 @@ pub(in crate::commands) async fn in_cluster(
         conversion.run(&path, folder.path())?;
         super::store(client, &section, &name, folder.path()).await?
     };
+
     let taken = format!("first run `cluster import {} --name NAME`", pinned.address);
     let record = register(client, &section, name, (fact, folder.path()), &conversion)
         .await
@@ -123,7 +138,8 @@ pub(in crate::commands) async fn in_cluster(
             }
             _ => it,
         })?;
-    // An administrator gets the version that has these files, whoever owns it.
+
+    // For an administrator, registration can return another project's version with the same files.
     if record.project() != project {
         let text = format!("model `{}` belongs to project `{}`", record.name, record.project());
         return Err(CliError::new(ExitClass::Conflict, text).with_hint(taken));
@@ -132,7 +148,7 @@ pub(in crate::commands) async fn in_cluster(
     Ok(record)
 }
 
-/// Converts the model of one of SageMaker's images for text generation.
+/// Converts the model for one of SageMaker's text generation images.
 pub async fn for_sagemaker(model: TextModel) -> Result<()> {
     let (path, source) = match model.source {
         TextSource::Folder(path) => (path, None),
@@ -148,10 +164,12 @@ pub async fn for_sagemaker(model: TextModel) -> Result<()> {
             (hub.fetch(&pinned, true).await?.path, Some(pinned.source))
         }
     };
+
     if saved::is_for_python(&path) {
         return saved::copy(&path, &model.to);
     }
+
     let format = model.weights.and_then(Format::named);
-    // The requests of these images have defaults of their own.
+    // These images have their own request defaults, so ignore generation_config.json.
     Conversion { format, ignores_generation_config: true, source }.run(&path, &model.to).map(drop)
 }

@@ -1,4 +1,4 @@
-//! A folder for the files of a model on their way to the store.
+//! A temporary folder in which a model's files are prepared before they are uploaded to the store.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,26 +8,28 @@ use store::keys::MODEL_WEIGHTS;
 
 const PREFIX: &str = ".importing-";
 
-/// It is removed when it is dropped.
+/// A locked temporary folder, which is removed on drop.
 pub(in crate::commands) struct Staging {
     folder: tempfile::TempDir,
     _lock: File,
 }
 
 impl Staging {
-    /// An empty folder in `place`. Removes those of interrupted commands, which can hold many gigabytes.
+    /// Creates an empty folder in `parent_dir`. Also removes the folders left by interrupted
+    /// commands, which can hold many gigabytes.
     pub(super) fn new(place: &Path) -> io::Result<Self> {
         for entry in fs::read_dir(place)?.flatten() {
-            // A new folder is empty until it is locked.
+            // Skip folders without weights, which may be new and not yet locked.
             let is_used = entry.file_name().to_string_lossy().starts_with(PREFIX)
                 && entry.path().join(MODEL_WEIGHTS).exists();
             if is_used && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
                 fs::remove_dir_all(entry.path()).ok();
             }
         }
+
         let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(place)?;
         let lock = File::open(folder.path())?;
-        // Where folders cannot be locked, none is removed.
+        // Locking may be unsupported. That is safe, because the cleanup above then removes nothing.
         lock.try_lock().ok();
         Ok(Self { folder, _lock: lock })
     }
@@ -51,6 +53,7 @@ mod tests {
             fs::create_dir_all(folder).expect("created");
             fs::write(folder.join(MODEL_WEIGHTS), "").expect("written");
         }
+
         Staging::new(place.path()).expect("created");
         assert_eq!(all.map(Path::exists), [true, false, true]);
     }

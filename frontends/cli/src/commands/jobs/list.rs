@@ -22,18 +22,19 @@ use crate::output;
 use crate::reader::Reader;
 
 const KINDS: [&str; 2] = [KIND_JOB, KIND_COMMAND];
-/// Longest command line in a table.
+/// The maximum width of a command line in the table.
 const RUNS_CHARS_MAX: usize = 40;
-/// Longest value of a hyperparameter, and the longest text for all of them.
+/// The maximum width of one hyperparameter value.
 const VALUE_CHARS_MAX: usize = 24;
+/// The maximum width of the whole hyperparameters column.
 const HYPERPARAMETERS_CHARS_MAX: usize = 120;
 
 /// Arguments of `cluster jobs`.
 #[derive(Debug, Args)]
 pub struct Jobs {
-    /// List only those whose name, program, algorithm or reason contains this text.
+    /// List only jobs whose name, program, algorithm or reason contains this text.
     text: Option<String>,
-    /// Also list commands that have ended. Those of algorithms such as XGBoost are always listed.
+    /// Also list commands that have ended. Runs of algorithms such as XGBoost are always listed.
     #[arg(long, short)]
     all: bool,
     #[command(flatten)]
@@ -45,19 +46,21 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
     query
         .filter
         .extend(args.text.as_deref().map(|text| Condition::new("text", Operator::Contains, text)));
+
     let client = Reader::find(global).await?;
     let with_ended = args.all || !query.filter.is_empty() || !client.is_live();
     let table = Table { with_ended };
     if with_ended {
         return args.listing.print(global, &client, query, &table).await;
     }
+
     let only = |field: &str, value: Value| {
         let own = Condition::new(field, Operator::Equal, value);
         let filter = vec![Condition { kind: Some(KIND_COMMAND.into()), ..own }];
         Query { filter, ..query.clone() }
     };
     match args.listing.print(global, &client, only(LISTED, true.into()), &table).await {
-        // A coordinator of an earlier release does not have this column.
+        // A coordinator running an older release does not have the `LISTED` column.
         Err(error) if error.class() == ExitClass::Usage => {
             args.listing.print(global, &client, only("ended", Value::Null), &table).await
         }
@@ -98,14 +101,17 @@ impl Layout for Table {
             );
             return Ok(());
         }
+
         let (hidden, mut differing) = (hidden(client, entries).await?, differing(entries));
         differing.retain(|name| !fields.iter().any(|field| field == name));
         let has_models = entries.iter().any(|entry| entry.row.columns.contains_key("model"));
+
         let mut header = vec!["name", "kind", "runs", "state"];
         header.extend(fields.iter().map(|field| title(field)).chain(["ranks", "checkpoint"]));
         header.extend(has_models.then_some("model"));
         header.extend((!differing.is_empty()).then_some("hyperparameters"));
         header.extend(["submitted", "reason"]);
+
         let row = |entry: &Entry| {
             let (Entry { kind, envelope, row, .. }, one) = (entry, workload(entry)?);
             let mark = if hidden.contains(&(kind.clone(), envelope.id.clone())) { "@" } else { "" };
@@ -125,6 +131,7 @@ impl Layout for Table {
                 Spec::Replicas(replicas) => replicas.replicas().to_string(),
                 Spec::Command(command) => command.ranks.to_string(),
             });
+
             let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".into());
             cells.push(or_none(one.status.checkpoint.map(|it| format!("step {}", it.step.0))));
             let model = one.status.model_version.map(|version| format!("{}:{version}", one.name));
@@ -133,6 +140,7 @@ impl Layout for Table {
             cells.extend([output::ago(row.created_ms), row.reason.clone()]);
             Ok(cells)
         };
+
         let rows = entries.iter().map(row).collect::<Result<_>>()?;
         output::table_of_projects(
             &header,
@@ -149,14 +157,17 @@ fn runs(entry: &Entry) -> &str {
     columns.get("algorithm").or(columns.get("program")).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The hyperparameters that have several values, or that only some runs of the same algorithm or script have.
+/// Returns the hyperparameters that have several values, or that only some runs of the same
+/// algorithm or script set.
 pub fn differing(entries: &[Entry]) -> Vec<&str> {
     let mut runs_of: BTreeMap<&str, usize> = BTreeMap::new();
+    // For each hyperparameter: its distinct values, and how many runs of each script set it.
     let mut found: BTreeMap<&str, (BTreeSet<String>, BTreeMap<&str, usize>)> = BTreeMap::new();
     for entry in entries {
         let script = runs(entry).split(" --").next().unwrap_or_default();
         *runs_of.entry(script).or_default() += 1;
-        // SageMaker's SDK adds some of its own, such as the name of the job.
+
+        // Skip the hyperparameters that SageMaker's SDK adds, such as the job name.
         let is_users = |field: &&String| {
             field.starts_with("hyperparameters.") && !title(field).starts_with("sagemaker_")
         };
@@ -171,13 +182,14 @@ pub fn differing(entries: &[Entry]) -> Vec<&str> {
             *having.entry(script).or_default() += 1;
         }
     }
+
     found.retain(|_, (values, having)| {
         values.len() > 1 || having.iter().any(|(script, count)| *count < runs_of[script])
     });
     found.into_keys().collect()
 }
 
-/// "lr=0.01 width=64".
+/// Formats the entry's values for `fields`, such as "lr=0.01 width=64".
 pub fn values(entry: &Entry, fields: &[&str]) -> Option<String> {
     let own = fields.iter().filter(|field| entry.row.columns.contains_key(**field));
     let pair = |field: &&str| {
@@ -187,8 +199,8 @@ pub fn values(entry: &Entry, fields: &[&str]) -> Option<String> {
     (!pairs.is_empty()).then(|| output::clip(&pairs.join(" "), HYPERPARAMETERS_CHARS_MAX))
 }
 
-/// A name means the newest workload with this name. These have their name as their id, and a newer one has it, too. So
-/// they are shown as `@ID`.
+/// Returns the `(kind, id)` of the entries that must be shown as `@ID`. Their id equals their name,
+/// but a newer workload has reused that name, and a name always refers to the newest workload.
 pub async fn hidden(
     client: &ClusterClient,
     entries: &[Entry],
@@ -211,6 +223,7 @@ pub async fn hidden(
                     limit: Some(100),
                     ..Query::default()
                 };
+
                 let newer = client.query::<Envelope>(&query).await?;
                 hidden.extend(
                     newer.records.into_iter().map(|it| (it.kind, it.record.name.to_string())),
@@ -221,5 +234,6 @@ pub async fn hidden(
             }
         }
     }
+
     Ok(hidden)
 }

@@ -1,4 +1,4 @@
-//! `cluster monitor create`, and the table `monitor` of a pipeline's step.
+//! `cluster monitor create`, and the `monitor` table of a pipeline step.
 
 use api::Name;
 use api::protocol::command::Apply;
@@ -19,11 +19,13 @@ pub(super) async fn apply(
     Ok(requests::monitor::apply(args, &files(global).await, on_violation)?)
 }
 
-/// What creates or replaces the monitor in a table. Its pipeline need not be saved yet: it can be the one with this step.
+/// Builds the pipeline step that creates or replaces the monitor described by `table`. The
+/// `on-violation` pipeline need not be saved yet, so it can be the one that contains this step.
 pub async fn step(global: &Global, origin: &str, mut table: toml::Table) -> Result<Child> {
     let Some(toml::Value::String(endpoint)) = table.remove("endpoint") else {
         return Err(CliError::usage(format!("{origin}: [monitor]: expected endpoint = \"NAME\"")));
     };
+
     let args: Create = table::options(origin, "monitor create", &table, vec![endpoint])?;
     let run = args.on_violation.as_deref().map(str::parse::<Name>).transpose()?;
     apply(global, &args, run.map(|name| Child::Record(RunSpec::new(name).start())))

@@ -1,4 +1,4 @@
-//! `cluster monitor labels`: turns a table of labels into a file of SageMaker's ground truth.
+//! `cluster monitor labels`: converts a table of labels to a SageMaker ground truth file.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// The whole file is in memory.
+/// The size limit for a label file, which is read into memory whole.
 const BYTES_MAX: u64 = 256 << 20;
 
 pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()> {
@@ -23,6 +23,7 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
     }
     let (lines, labels) = ground_truth(std::fs::read(file).or_usage(&unreadable)?)
         .map_err(|problem| CliError::usage(format!("`{}`: {problem}", file.display())))?;
+
     let (access, store) = Access::find(global)?;
     let monitor = access.connect().await?.record::<Monitor>(name).await?;
     let Some(folder) = monitor.spec.labels else {
@@ -34,8 +35,10 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
             CliError::usage(text).with_hint("those with --watch quality or --watch bias do")
         );
     };
+
     let key = format!("{}/{}.jsonl", hour_folder(api::now_ms()), store::nonce());
     window::put(&store, &folder, &key, lines).await?;
+
     let uri = format!("{}/{key}", folder.trim_end_matches('/'));
     let text = format!(
         "sent {}; the next run joins them with their requests",
@@ -45,11 +48,12 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
     Ok(())
 }
 
-/// The lines, and their number.
+/// Converts a table of ids and labels to ground truth JSON Lines. Also returns the label count.
 fn ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
     let types = [("_c0".to_owned(), Type::Text)].into();
     let options = Options { header: Some(true), types, ..Options::default() };
     let table = Table::open(vec![Source::bytes("the table", bytes)], &options)?;
+
     let [_, column] = &table.layout.columns[..] else {
         let found = output::count(table.layout.columns.len(), "column");
         return Err(format!("found {found}, expected 2: the id and the label"));
@@ -60,13 +64,15 @@ fn ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
         );
     }
     table.notes.iter().for_each(|note| eprintln!("note: {note}"));
+
     let (mut lines, mut labels) = (Vec::new(), 0);
     table.for_each_row(|row| {
         let (id, clean) = (row.as_typed(0), row.cells().nth(1).unwrap_or_default());
         if id.is_empty() || clean.is_empty() {
             return Err(format!("row {} lacks its id or its label", labels + 1));
         }
-        // A class stays as it was typed, such as `True`.
+
+        // Class labels keep their original spelling, such as `True`.
         let is_number = matches!(column.kind, Type::Integer | Type::Number);
         let label = sniff::quoted(if is_number { clean } else { row.as_typed(1) });
         let line = json!({
@@ -78,6 +84,7 @@ fn ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
         labels += 1;
         Ok(())
     })?;
+
     if labels == 0 { Err("it has no labels".into()) } else { Ok((lines, labels)) }
 }
 
@@ -95,6 +102,7 @@ mod tests {
             };
             Ok::<_, String>(lines.lines().map(pair).collect::<Vec<_>>().join(" "))
         };
+
         assert_eq!(read("id;price\n007;12,5\n"), Ok(r#""007"="12.5""#.into()));
         assert_eq!(read("id,label\n1,NA\n2,\"a,b\"\n"), Ok(r#""1"="NA" "2"="\"a,b\"""#.into()));
         assert!(read("a,1\nb,0\n").is_err_and(|error| error.contains("first line is a label")));

@@ -1,4 +1,4 @@
-//! Reads `pipeline.toml`.
+//! Parses and validates `pipeline.toml`, and uploads the pipeline's code.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -25,7 +25,7 @@ use crate::commands::{run, source};
 use crate::context::{Access, cluster_dir};
 use crate::error::{CliError, Context, Result};
 
-/// The keys that say what a step does. It has one of them.
+/// The keys that define a step's action. Each step has exactly one of them.
 const ACTIONS: [&str; 17] = [
     "run",
     "train",
@@ -45,7 +45,7 @@ const ACTIONS: [&str; 17] = [
     "fail",
     "callback",
 ];
-/// Its other keys.
+/// The optional keys of a step.
 const OPTIONS: [&str; 11] = [
     "after",
     "if",
@@ -116,24 +116,16 @@ struct Callback {
     timeout: Option<Span>,
 }
 
-/// A pipeline that was checked. Its folder is not sent yet.
+/// A validated pipeline whose folder has not been uploaded yet.
 #[derive(Debug)]
 pub(super) struct Checked {
     pub(super) name: Name,
     pub(super) spec: PipelineSpec,
     folder: PathBuf,
-    /// By the names of their steps.
+    /// The commands that still need their code and secrets, by step name.
     commands: BTreeMap<String, Vec<Unsent>>,
-    /// The steps that use all workers.
+    /// The names of the `train` steps, which use all workers.
     trainings: Vec<String>,
-}
-
-/// Whether a file has steps.
-pub fn is_file(path: &Path) -> bool {
-    let text = document::read_text(path).unwrap_or_default();
-    // A flow has steps, too.
-    let has_steps = |it: toml::Table| it.contains_key("steps") && !it.contains_key("source");
-    text.contains("steps") && text.parse().is_ok_and(has_steps)
 }
 
 /// Reads and checks a file. Its paths start in its folder.
@@ -142,6 +134,7 @@ pub(super) async fn read(global: &Global, path: &Path, overrides: &[String]) -> 
     struct Order {
         steps: BTreeMap<toml::Spanned<String>, IgnoredAny>,
     }
+
     let (text, origin) = (document::read_text(path)?, path.display().to_string());
     let mut file: File = document::parse(&text, &origin)?;
     if !overrides.is_empty() {
@@ -149,6 +142,7 @@ pub(super) async fn read(global: &Global, path: &Path, overrides: &[String]) -> 
         api::job::apply(&mut table, overrides)?;
         file = document::from_table(table, &format!("{origin} with --set"))?;
     }
+
     let order = document::parse::<Order>(&text, &origin)?.steps.into_keys();
     let order: BTreeMap<_, _> =
         order.map(|key| (key.get_ref().clone(), key.span().start)).collect();
@@ -160,7 +154,8 @@ pub(super) async fn read(global: &Global, path: &Path, overrides: &[String]) -> 
     let mut global = global.clone();
     global.dir = Some(here.join(cluster_dir(&global)));
     global.config = global.config.map(|config| here.join(config));
-    // The options of commands mean paths in the current folder.
+
+    // Command options resolve their paths against the current folder.
     std::env::set_current_dir(path.parent().unwrap_or(&here)).or_usage(format!("`{origin}`"))?;
     let checked = translate(&global, &path, file, steps).await;
     std::env::set_current_dir(&here).or_usage("cannot return to the current folder")?;
@@ -177,11 +172,13 @@ async fn translate(
         let (found, most) = (steps.len(), pipeline::STEPS_MAX);
         return Err(CliError::usage(format!("it has {found} steps, expected 1 to {most}")));
     }
+
     let folder = path.parent().unwrap_or(path);
     let named = if path.ends_with("pipeline.toml") { folder.file_name() } else { path.file_stem() };
     let usual =
         named.unwrap_or_default().to_string_lossy().to_lowercase().replace(['_', ' ', '.'], "-");
     let name = file.name.map_or_else(|| usual.parse().or_usage("add a `name`"), Ok)?;
+
     if let Some(uri) =
         file.outputs.as_ref().filter(|it| !is_object(it) && !it.starts_with("file:///"))
     {
@@ -189,6 +186,7 @@ async fn translate(
             "`outputs` is `{uri}`, expected s3://bucket/key or file:///folder"
         )));
     }
+
     let mut definition = Definition {
         parameters: declared(file.parameters, "parameter")?,
         parallel: file.parallel,
@@ -196,10 +194,11 @@ async fn translate(
         not_code: Vec::from_iter(path.file_name().map(|name| name.to_string_lossy().into_owned())),
         ..Definition::default()
     };
+
     let (mut commands, mut trainings) = (BTreeMap::new(), Vec::new());
     for (name, keys) in steps {
         trainings.extend(keys.contains_key("train").then(|| name.clone()));
-        let read = step(global, &name, keys, (folder, file.cache), &definition.parameters).await;
+        let read = step(global, &name, keys, folder, file.cache, &definition.parameters).await;
         let (step, unsent) =
             read.map_err(|it| it.reworded(|text| format!("step `{name}`: {text}")))?;
         for path in tables::missing_data(&step.action, &unsent) {
@@ -209,7 +208,8 @@ async fn translate(
         definition.steps.push(step);
         commands.insert(name, unsent);
     }
-    // Otherwise what the steps have written would count as a change of the code.
+
+    // Exclude the steps' outputs from the code, or writing them would count as a code change.
     let written = definition.steps.iter().filter_map(|step| match &step.action {
         StepAction::Start { child, .. } => {
             child.pointer("/spec/batch/output").or(child.pointer("/spec/output"))?.as_str()
@@ -221,12 +221,14 @@ async fn translate(
     let written = written.filter_map(|path| Path::new(path).strip_prefix(folder).ok()?.to_str());
     let written = Vec::from_iter(written.filter(|path| !path.is_empty()).map(str::to_owned));
     definition.not_code.extend(written);
+
     let mut spec = PipelineSpec { definition, description: file.description, ..Default::default() };
     pipeline::check(&mut spec).map_err(CliError::usage)?;
     Ok(Checked { name, spec, folder: folder.to_owned(), commands, trainings })
 }
 
-/// `NAME = DEFAULT`, or `NAME = { type = …, default = …, choices = […] }`.
+/// Parses declarations of the form `NAME = DEFAULT` or
+/// `NAME = { type = …, default = …, choices = […] }`. Error messages call each one a `noun`.
 fn declared(table: toml::Table, what: &str) -> Result<Vec<Parameter>> {
     let one = |(name, value): (String, toml::Value)| {
         let Declared { of, default, choices } = match value {
@@ -238,12 +240,14 @@ fn declared(table: toml::Table, what: &str) -> Result<Vec<Parameter>> {
         };
         let (default, choices) =
             (default.as_ref().map(plain), Vec::from_iter(choices.iter().map(plain)));
+
         let of = of.or_else(|| Type::of(default.as_ref().or(choices.first())?));
         let of = of.ok_or_else(|| {
             CliError::usage(format!("{what} `{name}` needs a `type` or a `default`"))
         })?;
         Ok(Parameter { name, of, default, choices })
     };
+
     table.into_iter().map(one).collect()
 }
 
@@ -251,7 +255,8 @@ async fn step(
     global: &Global,
     name: &str,
     mut keys: toml::Table,
-    (folder, usually_keeps): (&Path, Option<Keeps>),
+    folder: &Path,
+    usually_keeps: Option<Keeps>,
     parameters: &[Parameter],
 ) -> Result<(Step, Vec<Unsent>)> {
     fn take<T: for<'a> Deserialize<'a>>(keys: &mut toml::Table, key: &str) -> Result<Option<T>> {
@@ -261,10 +266,12 @@ async fn step(
         };
         keys.remove(key).map(|value| value.try_into().map_err(wrong)).transpose()
     }
+
     let known = [ACTIONS.as_slice(), &OPTIONS].concat();
     if let Some(key) = keys.keys().find(|key| !known.contains(&key.as_str())) {
         return Err(CliError::usage(document::unknown("key", key, &known)));
     }
+
     let kinds = Vec::from_iter(ACTIONS.into_iter().filter(|kind| keys.contains_key(*kind)));
     let [kind] = kinds[..] else {
         let found = if kinds.is_empty() { "none".into() } else { kinds.join(" and ") };
@@ -273,8 +280,9 @@ async fn step(
             ACTIONS.join(", ")
         )));
     };
-    let value = |value: &toml::Value| placeholders::value(value).map_err(CliError::usage);
-    let each = keys.get("each").map(value).transpose()?;
+
+    let parse_value = |value: &toml::Value| placeholders::value(value).map_err(CliError::usage);
+    let each = keys.get("each").map(parse_value).transpose()?;
     let (action, unsent) = match (kind, keys[kind].clone()) {
         ("condition", _) => {
             let texts = take::<Texts>(&mut keys, kind)?.map_or_else(Vec::new, Texts::list);
@@ -282,7 +290,7 @@ async fn step(
                 texts.iter().map(|it| placeholders::conditions(it)).collect();
             (StepAction::Condition(all.map_err(CliError::usage)?.concat()), Vec::new())
         }
-        ("fail", message) => (StepAction::Fail(value(&message)?), Vec::new()),
+        ("fail", message) => (StepAction::Fail(parse_value(&message)?), Vec::new()),
         ("callback", given) => {
             let Callback { message, outputs, timeout } = match given {
                 toml::Value::Table(keys) => document::from_table(keys, kind)?,
@@ -290,7 +298,7 @@ async fn step(
                     Callback { message: Some(message), outputs: toml::Table::new(), timeout: None }
                 }
             };
-            let arguments = message.as_ref().map(value).transpose()?.unwrap_or_default();
+            let arguments = message.as_ref().map(parse_value).transpose()?.unwrap_or_default();
             let (outputs, timeout_ms) =
                 (declared(outputs, "output")?, timeout.map(Span::as_millis));
             (StepAction::Callback { arguments, outputs, timeout_ms }, Vec::new())
@@ -303,9 +311,10 @@ async fn step(
                 _ => return Err(CliError::usage(format!("`{kind}` must be a table"))),
             };
             let example = |expression: &Value| number_for(expression, each.as_ref(), parameters);
-            tables::action(global, (kind, table), folder, example).await?
+            tables::action(global, kind, table, folder, example).await?
         }
     };
+
     let mut step = Step { each, ..Step::new(name.to_owned(), action) };
     step.after = take::<Texts>(&mut keys, "after")?.map_or_else(Vec::new, Texts::list);
     step.description = take(&mut keys, "description")?.unwrap_or_default();
@@ -314,6 +323,7 @@ async fn step(
         (Some(step), None) => Some(Branch { step, outcome: true }),
         (None, unless) => unless.map(|step| Branch { step, outcome: false }),
     };
+
     let files: BTreeMap<String, String> = take(&mut keys, "files")?.unwrap_or_default();
     if !files.is_empty()
         && !matches!(kind, "compare" | "clarify" | "run" | "flow" | "train" | "transform")
@@ -323,6 +333,7 @@ async fn step(
     let address =
         |path| join(vec![get(&format!("Steps.{name}.output")), json!(format!("/{path}"))]);
     step.files = files.into_iter().map(|(name, path)| (name, address(path))).collect();
+
     let interval = take(&mut keys, "retry-interval")?.unwrap_or(Span::seconds(1));
     let backoff = take(&mut keys, "retry-backoff")?.unwrap_or(2.0);
     step.retry = take::<u32>(&mut keys, "retries")?.map(|retries| Retry {
@@ -332,9 +343,10 @@ async fn step(
         expire_ms: None,
         only_faults: false,
     });
+
     let code = take::<Texts>(&mut keys, "code")?.map(|paths| code(&paths.list())).transpose()?;
     step.cache = match take(&mut keys, "cache")?.or(usually_keeps) {
-        // Its code is not sent, so the cache cannot see it.
+        // With a shared folder the code is not uploaded, so the cache cannot detect changes to it.
         _ if unsent.iter().any(|command| command.args.shared_folder) => None,
         Some(Keeps::Always(false)) => None,
         Some(Keeps::For(age)) => Some(Cache { expire_ms: Some(age.as_millis()), code }),
@@ -343,7 +355,7 @@ async fn step(
     Ok((step, unsent))
 }
 
-/// A value of a parameter or an item, if it is a number.
+/// Returns an example value for a parameter or an `each` item, or `None` if it is not numeric.
 fn number_for(expression: &Value, each: Option<&Value>, parameters: &[Parameter]) -> Option<Value> {
     let parameter = |expression: &Value| {
         let name = expression["Get"].as_str()?.strip_prefix("Parameters.")?;
@@ -352,6 +364,7 @@ fn number_for(expression: &Value, each: Option<&Value>, parameters: &[Parameter]
         let usual = usual.filter(|(of, _)| *of == found.of).map(|(_, number)| number);
         found.default.iter().chain(&found.choices).cloned().chain(usual).next()
     };
+
     let example = match *expression == get("Item") {
         true => each.map(|list| parameter(list).unwrap_or(list.clone()))?.get(0).cloned(),
         false => parameter(expression),
@@ -359,7 +372,8 @@ fn number_for(expression: &Value, each: Option<&Value>, parameters: &[Parameter]
     example.filter(Value::is_number)
 }
 
-/// The paths of the key `code`. The leader adds those that the commands name.
+/// Validates and normalizes the paths in a step's `code` key. The leader adds the paths that the
+/// commands mention.
 fn code(paths: &[String]) -> Result<Vec<String>> {
     let plain = |path: &Path| {
         let parts = path.components().filter(|part| *part != Component::CurDir);
@@ -372,10 +386,12 @@ fn code(paths: &[String]) -> Result<Vec<String>> {
     paths.iter().map(|path| plain(Path::new(path)).ok_or_else(|| wrong(path))).collect()
 }
 
-/// Gives a command with expressions the processes and threads for these workers.
+/// Sizes a command's processes and threads for `workers`. The command is JSON because it can
+/// contain expressions.
 fn spread(child: &mut Value, name: &Name, workers: &[WorkerView]) {
     let mut sized = CommandSpec::new(name.clone(), Vec::new());
     python::automl::spread(&mut sized, workers);
+
     child["ranks"] = json!(sized.ranks);
     if let Some(instance) = sized.instance {
         child["instance"] = json!(instance);
@@ -386,7 +402,8 @@ fn spread(child: &mut Value, name: &Name, workers: &[WorkerView]) {
 }
 
 impl Checked {
-    /// Sends the folder, also to a cluster on this machine: a run keeps the code with which it has started.
+    /// Uploads the folder and returns the completed spec. This happens even for a cluster on this
+    /// machine, so that a run keeps the code that it started with.
     pub(super) async fn send(
         &self,
         global: &Global,
@@ -396,7 +413,8 @@ impl Checked {
     ) -> Result<PipelineSpec> {
         let mut spec = self.spec.clone();
         let Definition { steps, outputs, sources, shell, .. } = &mut spec.definition;
-        // Only the token reaches the store itself.
+
+        // Only the cluster token gives direct access to the store.
         if outputs.is_none() && access.credential()?.is_some() {
             *outputs = Some(crate::context::files(global).await + &runs_folder(&self.name));
         }
@@ -409,23 +427,26 @@ impl Checked {
         outputs.get_or_insert_with(|| {
             format!("{}/{}", store.uri.trim_end_matches('/'), runs_folder(&self.name))
         });
-        let (git, mut sent) = (worker::git_state(&self.folder).await, BTreeMap::new());
+        let (git, mut sent) = (store::git_state(&self.folder).await, BTreeMap::new());
         for step in steps {
             let StepAction::Start { child, .. } = &mut step.action else { continue };
             if self.trainings.contains(&step.name) {
                 spread(child, &self.name, &client.workers().await?);
             }
+
             for Unsent { pointer, args, secrets } in &self.commands[&step.name] {
-                // The trials of a job file need neither, also if they are commands.
+                // Trials defined by a job file need neither secrets nor code, even if they are
+                // commands.
                 let is_command = !args.command.is_empty() || args.image.is_some();
                 let Some(command) = child.pointer_mut(pointer).filter(|_| is_command) else {
                     continue;
                 };
+
                 if !secrets.is_empty() {
                     command["secrets"] = json!(run::encrypt(access, secrets).await?);
                 }
                 match Some(run::shell(args)).filter(|it| access.is_here() && !it.is_empty()) {
-                    // The definition has it once for all steps.
+                    // The definition stores the shell environment once for all steps.
                     Some(own) if pointer.is_empty() => *shell = own,
                     Some(own) => {
                         command["shell"] = json!(own);
@@ -433,6 +454,7 @@ impl Checked {
                     }
                     None => {}
                 }
+
                 if args.shared_folder {
                     continue;
                 }
@@ -444,12 +466,14 @@ impl Checked {
                         source::send(global, &self.folder, image.as_deref(), access, store).await?;
                     sent.insert(image.clone(), id);
                 }
+
                 command["source"] = json!(sent[&image]);
                 if git.is_some() {
                     command["origin"] = json!({ "git": git });
                 }
             }
         }
+
         *sources = sent.into_values().collect();
         Ok(spec)
     }

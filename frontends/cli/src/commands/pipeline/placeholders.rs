@@ -1,7 +1,9 @@
-//! `{parameters.NAME}`, `{steps.STEP.PROPERTY}`, `{item}` and `{run.id}` in a pipeline's file.
+//! Parses the placeholders in a pipeline file: `{parameters.NAME}`, `{steps.STEP.PROPERTY}`,
+//! `{item}` and `{run.id}`.
 //!
-//! The options of a step are read and checked by the code of its own command, which knows no placeholders. So each one is
-//! first replaced by a mark that passes there, and in the result the marks become expressions.
+//! A step's options are parsed by the code of the matching CLI command, which knows nothing about
+//! placeholders. Each placeholder is therefore first replaced with a *marker*, a string that passes
+//! that command's validation. The markers in the parsed result are then replaced with expressions.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -14,25 +16,26 @@ use serde_json::{Value, json};
 
 type Result<T> = std::result::Result<T, String>;
 
-/// Also those that are misspelt. `${item}` is the shell's, and `{{item}}` is a text.
+/// Matches placeholders, including misspelt ones. Also matches the shell's `${item}` and the escape
+/// `{{item}}`, neither of which is expanded.
 static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
     let inner = r"item(?:[.\[][^{}]*)?|(?:steps?|param(?:eter)?s?|run)\.[^{}]*";
     Regex::new(&format!(r"\{{\{{(?:{inner})\}}\}}|\$?\{{({inner})\}}")).expect("a valid expression")
 });
-/// A valid name, and with its prefix a valid address.
+/// Matches a marker, which is a valid name, or a valid URI if it has the `s3://` prefix.
 static MARK: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"(s3://address-)?placeholder(\d+)mark").expect("a valid expression")
 });
 
-/// The placeholders of one step.
+/// Maps the markers in one step back to their placeholders.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// As they are written, and as expressions.
+    /// The source text and the expression of each placeholder, in marker order.
     found: Vec<(String, Value)>,
 }
 
 impl Marks {
-    /// Replaces the placeholders of a text by marks.
+    /// Replaces the placeholders in `text` with markers.
     pub(super) fn mark(&mut self, text: &str) -> Result<String> {
         let mut problem = MARK.find(text).map(|it| format!("`{}` is reserved", it.as_str()));
         let marked = PLACEHOLDER.replace_all(text, |found: &Captures<'_>| {
@@ -50,28 +53,32 @@ impl Marks {
             }
             format!("placeholder{}mark", self.found.len())
         });
+
         problem.map_or(Ok(marked.into_owned()), Err)
     }
 
-    /// The same for an address. If it has placeholders, all of it becomes one mark. A relative one starts in `folder`.
+    /// Replaces a whole URI with one marker if it contains placeholders. A relative path is
+    /// resolved against `folder`.
     pub(super) fn mark_address(&mut self, text: &str, folder: &Path) -> Result<String> {
         let marked = self.mark(text)?;
         if !MARK.is_match(&marked) {
             return Ok(marked);
         }
+
         self.found.push((text.to_owned(), address(&folder.to_string_lossy(), self.parts(&marked))));
         Ok(format!("s3://address-placeholder{}mark", self.found.len()))
     }
 
-    /// The plain texts and the expressions of which a text consists.
+    /// Splits `text` into literal strings and the expressions that its markers stand for.
     fn parts(&self, text: &str) -> Vec<Value> {
         let (mut parts, mut end) = (Vec::new(), 0);
         for mark in MARK.captures_iter(text) {
             let range = mark.get_match().range();
             parts.extend((end < range.start).then(|| json!(text[end..range.start])));
-            parts.extend(self.at(&mark).map(|it| it.1.clone()));
+            parts.extend(self.at(&mark).map(|(_, expression)| expression.clone()));
             end = range.end;
         }
+
         parts.extend((end < text.len()).then(|| json!(text[end..])));
         parts
     }
@@ -80,19 +87,19 @@ impl Marks {
         self.found.get(mark[2].parse::<usize>().ok()?.checked_sub(1)?)
     }
 
-    /// The expression of a text that is one mark and nothing else.
+    /// Returns the marker's expression if `text` is exactly one marker.
     pub(super) fn whole(&self, text: &str) -> Option<&Value> {
         let mark = MARK.captures(text).filter(|mark| mark[0].len() == text.len())?;
         Some(&self.at(&mark)?.1)
     }
 
-    /// A message with the placeholders as the user has written them.
+    /// Replaces the markers in an error message with the placeholders that the user wrote.
     pub(super) fn unmark(&self, text: &str) -> String {
-        let written = |mark: &Captures<'_>| self.at(mark).map_or(mark[0].into(), |it| it.0.clone());
+        let written = |mark: &Captures<'_>| self.at(mark).map_or(mark[0].into(), |(source, _)| source.clone());
         MARK.replace_all(text, written).into_owned()
     }
 
-    /// Turns the texts with marks into expressions for texts.
+    /// Replaces every string in `value` that contains markers with a string-valued expression.
     pub(super) fn insert(&self, value: &mut Value) -> Result<()> {
         match value {
             Value::String(text) if MARK.is_match(text) => {
@@ -114,7 +121,8 @@ impl Marks {
         Ok(())
     }
 
-    /// The same, but a text that is one placeholder has the type of its value.
+    /// Like `expand_markers`, but a string that is exactly one placeholder keeps the type of that
+    /// placeholder's value.
     fn typed(&self, mut value: Value) -> Result<Value> {
         match &value {
             Value::String(text) if let Some(whole) = self.whole(text) => Ok(whole.clone()),
@@ -124,7 +132,7 @@ impl Marks {
     }
 }
 
-/// What to write in a file so that no part of a text is taken for a placeholder.
+/// Escapes `text` for a pipeline file, so that no part of it is read as a placeholder.
 pub fn literal(text: &str) -> String {
     let escape = |found: &Captures<'_>| match &found[0] {
         of_shell if of_shell.starts_with('$') => of_shell.to_owned(),
@@ -133,17 +141,17 @@ pub fn literal(text: &str) -> String {
     PLACEHOLDER.replace_all(text, escape).into_owned()
 }
 
-/// Any value of the file, with expressions in the place of its placeholders.
-pub(super) fn value(value: &toml::Value) -> Result<Value> {
+/// Converts a TOML value to JSON, replacing its placeholders with expressions.
+pub(super) fn value(toml_value: &toml::Value) -> Result<Value> {
     let mut marks = Marks::default();
-    Ok(match value {
+    Ok(match toml_value {
         toml::Value::String(text) => {
             let marked = marks.mark(text)?;
             marks.typed(marked.into())?
         }
-        toml::Value::Array(all) => all.iter().map(self::value).collect::<Result<_>>()?,
+        toml::Value::Array(all) => all.iter().map(value).collect::<Result<_>>()?,
         toml::Value::Table(table) => {
-            let member = |(name, it): (&String, _)| Ok((name.clone(), self::value(it)?));
+            let member = |(name, it): (&String, _)| Ok((name.clone(), value(it)?));
             Value::Object(table.iter().map(member).collect::<Result<_>>()?)
         }
         toml::Value::Datetime(time) => time.to_string().into(),
@@ -151,13 +159,14 @@ pub(super) fn value(value: &toml::Value) -> Result<Value> {
     })
 }
 
-/// The error is what was expected.
+/// Parses the text between a placeholder's braces. The error describes the expected syntax.
 fn expression(inner: &str) -> std::result::Result<Value, &'static str> {
     const EXPECTED: &str = "{parameters.NAME}, {steps.STEP.PROPERTY}, {item} or {run.id}";
     // The names of metrics and tags can contain dots.
     let key = |name: &str| format!("['{name}']");
     let parts: Vec<&str> = inner.splitn(4, '.').collect();
     let rest = |from: usize| parts[from..].join(".");
+
     Ok(match parts.as_slice() {
         _ if inner.starts_with("item") => get(&inner.replacen("item", "Item", 1)),
         ["parameters", ..] => get(&format!("Parameters.{}", rest(1))),
@@ -180,15 +189,18 @@ fn expression(inner: &str) -> std::result::Result<Value, &'static str> {
     })
 }
 
-/// Reads `A >= B`, `A in [B, C]` or `A`, and several of them with either `and` or `or`. All of the result must hold.
+/// Parses `A >= B`, `A in [B, C]` or `A`, or several of these joined by either `and` or `or`. All
+/// the returned conditions must hold.
 pub(super) fn conditions(text: &str) -> Result<Vec<Condition>> {
     static WORD: LazyLock<Regex> = LazyLock::new(|| {
         let word = r#"\[(?:"[^"]*"|'[^']*'|[^\]])*\]|"[^"]*"|'[^']*'|[<>=!]+|[^\s<>=!]+"#;
         Regex::new(word).expect("a valid expression")
     });
+
     let mut marks = Marks::default();
     let marked = marks.mark(text)?;
     let words: Vec<&str> = WORD.find_iter(&marked).map(|word| word.as_str()).collect();
+
     let wrong = |expected: &str| format!("cannot read the condition `{text}`: expected {expected}");
     let operand = |word: &str| {
         let parsed = format!("it = {word}").parse::<toml::Table>().ok();
@@ -198,6 +210,7 @@ pub(super) fn conditions(text: &str) -> Result<Vec<Condition>> {
             None => Err(wrong(&format!("quotes around the text in `{}`", marks.unmark(word)))),
         }
     };
+
     let not = |condition| Condition::Not(Box::new(condition));
     let one = |words: &[&str]| {
         let compare = |left, operator, right| -> Result<_> {
@@ -215,6 +228,7 @@ pub(super) fn conditions(text: &str) -> Result<Vec<Condition>> {
             _ => return Err(wrong("two values with ==, !=, <, <=, >, >=, `in` or `not in`")),
         })
     };
+
     let all = |between: &str| words.split(|word| *word == between).map(one).collect::<Result<_>>();
     match (words.contains(&"or"), words.contains(&"and")) {
         (true, true) => Err(wrong("either `and` or `or`; all conditions of a list must hold")),
@@ -236,6 +250,7 @@ mod tests {
         assert_eq!(read("{item.name}"), Ok(get("Item.name")));
         let metric = get("Steps.a.metrics['val.loss']");
         assert_eq!(read("-{steps.a.metrics.val.loss}"), Ok(join(vec![json!("-"), metric])));
+
         for wrong in ["{step.a.output}", "{params.x}", "{steps.a}", "{run.name}"] {
             assert!(read(wrong).is_err_and(|problem| problem.contains(wrong)), "{wrong}");
         }
@@ -249,6 +264,7 @@ mod tests {
         let expected =
             json!([{ "or": [{ "in": [x, ["a or b", 1]] }, { "compare": [x, "==", true] }] }]);
         assert_eq!(read("{parameters.x} in ['a or b', 1] or {parameters.x}"), Ok(expected));
+
         for wrong in ["", "1 = 1", "1 == one", "1 < 2 < 3", "1 < 2 and", "true and true or true"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
@@ -264,6 +280,7 @@ mod tests {
                 text += pieces[(number % pieces.len() as u64) as usize];
                 number /= pieces.len() as u64;
             }
+
             let has_braces = text.contains('{');
             assert!(value(&text.clone().into()) == Ok(json!(text)) || has_braces, "{text}");
             assert_eq!(value(&literal(&text).into()), Ok(json!(text)));

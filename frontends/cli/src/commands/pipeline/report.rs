@@ -20,7 +20,7 @@ use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::{follow, output, waiting};
 
-/// Tells of each step that begins or ends, and then prints the result. Returns an error unless the run has succeeded.
+/// Reports each step as it starts or ends, then prints the result. Fails unless the run succeeds.
 pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<()> {
     let (run, outcome) = follow(global, client, id, &bar(global)).await?;
     match (global.json, &outcome) {
@@ -35,7 +35,7 @@ fn ending(RecordOf::<PipelineRun> { id, status, .. }: &RecordOf<PipelineRun>) ->
     format!("run `{id}` {}", follow::sentence(status.phase, &status.reason))
 }
 
-/// The bar for the progress of a run.
+/// Creates the progress bar for a run.
 pub fn bar(global: &Global) -> ProgressBar {
     let bar = if global.json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     if let Ok(style) = ProgressStyle::with_template("  [{bar:24}] {elapsed} {wide_msg}") {
@@ -45,7 +45,8 @@ pub fn bar(global: &Global) -> ProgressBar {
     bar
 }
 
-/// Tells of each step that begins or ends. Returns the run when it has ended, and an error unless it has succeeded.
+/// Reports each step as it starts or ends. Returns the finished run and its outcome, which is an
+/// error unless it succeeded.
 pub async fn follow(
     global: &Global,
     client: &ClusterClient,
@@ -55,6 +56,7 @@ pub async fn follow(
     let steps = client.record::<PipelineCopy>(id).await?.spec.definition.steps;
     let order: BTreeMap<&str, usize> = steps.iter().map(|step| &*step.name).zip(0..).collect();
     let is_fresh = client.record::<PipelineRun>(id).await?.spec.is_fresh;
+
     let mut told = BTreeMap::new();
     let has_ended = |Record { status, .. }: &Record<IgnoredAny, RunStatus>| {
         let mut news = Vec::from_iter(status.steps.iter().filter(|(name, step)| {
@@ -67,9 +69,10 @@ pub async fn follow(
         news.sort_by_key(|(name, step)| {
             (order.get(name.split('[').next().unwrap_or_default()), step.list().is_some())
         });
+
         for (name, step) in news {
             let details = match is_fresh && !global.json {
-                // Nobody expects the cache.
+                // The user bypassed the cache, so cache misses need no explanation.
                 true => details(id, name, &StepStatus { cache: String::new(), ..step.clone() }),
                 false => details(id, name, step),
             };
@@ -84,23 +87,27 @@ pub async fn follow(
                 }
             }
         }
+
         bar.set_length(status.total.max(1) as u64);
         bar.set_position(status.done as u64);
         bar.set_message(output::cell(&status.reason));
         status.ended_ms.is_some()
     };
+
     tokio::select! {
         ended = client.wait_until(KIND_PIPELINE_RUN, id, has_ended) => drop(ended?),
         never = tell_waits(client, bar, id, global.json) => match never {},
         never = waiting::print_setup_steps(client, bar, KIND_PIPELINE_RUN, id), if !global.json => match never {},
     }
     bar.finish_and_clear();
+
     let run = client.record::<PipelineRun>(id).await?;
     let class = match run.status.phase {
         Phase::Succeeded => return Ok((run, Ok(()))),
         Phase::Stopped => ExitClass::JobStopped,
         _ => ExitClass::JobFailed,
     };
+
     let failed = run.status.steps.values().filter(|step| step.state == StepState::Failed);
     let mut records = failed.filter_map(|step| step.record.as_ref());
     let logs = records.find(|record| api::Spec::KINDS.contains(&record.kind.as_str()));
@@ -122,11 +129,13 @@ async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str, json: b
     loop {
         let Some(waits) = follow::next_waits(client).await else { continue };
         let Ok(mut run) = client.record::<PipelineRun>(id).await else { continue };
+
         for name in waits.explain(&mut run.status) {
             let StepStatus { reason, record, .. } = &run.status.steps[&name];
             if said.insert(name.clone(), reason.clone()).as_ref() == Some(reason) {
                 continue;
             }
+
             let bare = record.as_ref().and_then(|it| waits.bare(&it.kind, &it.id));
             match json {
                 true => follow::print_waiting(
@@ -143,9 +152,9 @@ async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str, json: b
     }
 }
 
-/// "test auc 0.9313, baseline 0.5000", for a step that trains with `automl`.
+/// Formats the score of an `automl` training step, such as "test auc 0.9313, baseline 0.5000".
 fn score(step: &StepStatus) -> Option<String> {
-    // The step that registers the model has the same metrics.
+    // Skip the step that registers the model, which has the same metrics but no output.
     step.properties.get("output")?;
     let metrics = step.properties["metrics"].as_object()?;
     let name = metrics.keys().find_map(|name| name.strip_prefix("gain:"))?;
@@ -153,13 +162,14 @@ fn score(step: &StepStatus) -> Option<String> {
     Some(format!("test {name} {}, baseline {}", of("test")?, of("baseline")?))
 }
 
-/// What a user wants to know of a step besides its state.
+/// Formats the details that are shown next to a step's state.
 fn details(run: &str, name: &str, step: &StepStatus) -> String {
     let record = step.record.iter().map(|record| format!("{} `{}`", record.kind, record.id));
     let result = |key: &'static str| {
         let is_own = |it: &&Value| key != "model" || step.properties["id"] != **it;
         step.properties.get(key).filter(is_own).map(|value| format!("{key} {}", text(value)))
     };
+
     let parts: Vec<String> = match step.state {
         StepState::Pending => Vec::new(),
         StepState::Running => {
@@ -183,11 +193,12 @@ fn details(run: &str, name: &str, step: &StepStatus) -> String {
         }
         _ => Vec::new(),
     };
+
     let parts = std::iter::once(&step.reason).chain(&parts).filter(|part| !part.is_empty());
     Vec::from_iter(parts.map(String::as_str)).join("; ")
 }
 
-/// Each step, followed by its elements.
+/// Yields each step, followed by its `each` elements.
 fn flat(nodes: &[Node]) -> impl Iterator<Item = &Node> {
     nodes.iter().flat_map(|node| std::iter::once(node).chain(&node.elements))
 }
@@ -200,11 +211,12 @@ pub(super) async fn show_run(
 ) -> Result<()> {
     let mut status = run.status.clone();
     if status.ended_ms.is_none() {
-        // The records of a cluster that does not run have no queue.
+        // A stopped cluster has records but no queue, so ignore errors.
         client.waits().await.unwrap_or_default().explain(&mut status);
     }
     let (id, status) = (&run.id, &status);
     let nodes = graph(&client.record::<PipelineCopy>(id).await?.spec.definition, Some(status));
+
     if global.json {
         let step = |Node { name, kind, after, status, .. }: &Node| {
             json!({
@@ -220,12 +232,14 @@ pub(super) async fn show_run(
         }));
         return Ok(());
     }
+
     let say = |text: String| output::line(&output::cell(&text));
     say(format!("run `{id}` {}", follow::sentence(status.phase, &status.reason)));
     if !run.spec.parameters.is_empty() {
         let pairs = run.spec.parameters.iter().map(|(name, it)| format!("{name}={}", text(it)));
         say(format!("parameters: {}", Vec::from_iter(pairs).join(" ")));
     }
+
     let row = |Node { name, kind, status, .. }: &Node| {
         let end = status.ended_ms.unwrap_or_else(output::now_ms);
         let took = status.started_ms.map(|start| Duration::from_millis(end.saturating_sub(start)));
@@ -242,6 +256,7 @@ pub(super) async fn show_run(
         flat(&nodes).map(row).collect(),
         "no steps",
     );
+
     let outputs = flat(&nodes)
         .filter_map(|node| Some((&node.name, node.status.properties["output"].as_str()?)));
     let exists =
@@ -267,10 +282,12 @@ pub(super) fn show_pipeline(global: &Global, name: &str, spec: &PipelineSpec) {
             "pipeline": name, "description": spec.description, "parameters": parameters, "steps": steps,
         }));
     }
+
     let steps = output::count(nodes.len(), "step");
     output::line(&output::cell(
         format!("pipeline `{name}` has {steps}. {}", spec.description).trim_end(),
     ));
+
     let parameters = Vec::from_iter(parameters.iter().map(|it| {
         vec![
             it.name.clone(),
@@ -282,6 +299,7 @@ pub(super) fn show_pipeline(global: &Global, name: &str, spec: &PipelineSpec) {
         output::line("");
         output::table(&["parameter", "type", "default"], parameters, "");
     }
+
     let row = |Node { name, kind, after, branch, .. }: Node| {
         let when =
             branch.map(|it| format!("{} {}", if it.outcome { "if" } else { "unless" }, it.step));

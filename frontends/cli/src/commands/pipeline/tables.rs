@@ -1,4 +1,6 @@
-//! The steps that create a record. Their tables have the options of their commands.
+//! Builds the pipeline steps that create a record, such as a job, a model version or an endpoint. A
+//! step's TOML table takes the same options as the matching CLI command. The record to create is
+//! called the step's *child*.
 
 use std::path::Path;
 
@@ -18,11 +20,11 @@ use crate::commands::{
 };
 use crate::error::{CliError, Context, Result};
 
-/// The name of a record until a run gives it one.
+/// A record's temporary name, until the pipeline run names it.
 const UNNAMED: &str = "step";
-/// Stands for the step's own address until it is replaced.
+/// Stands for the step's default output URI until an expression replaces it.
 const OWN_ADDRESS: &str = "s3://the-step/output";
-/// The keys below which every value is a text, even if it looks like a number.
+/// The keys under which every value is a string, even if it looks like a number.
 const TEXTS: [&str; 18] = [
     "alias",
     "baseline",
@@ -44,37 +46,43 @@ const TEXTS: [&str; 18] = [
     "tags",
 ];
 
-/// A command in a child that still needs its folder and its secrets.
+/// A command within a child whose code folder and secrets have not been attached yet.
 #[derive(Debug)]
 pub(super) struct Unsent {
-    /// Where it is in the child.
+    /// The JSON pointer to the command within the child.
     pub(super) pointer: String,
     pub(super) args: Run,
     pub(super) secrets: Vec<(String, Secret)>,
 }
 
-/// The action of a step with the table `kind`. `example`: a number that an expression can have, if it is known to be one.
+/// Builds a step's action from its `kind` table. `example` returns a sample value for an expression
+/// that is known to be numeric.
 pub(super) async fn action(
     global: &Global,
-    (kind, mut keys): (&str, toml::Table),
+    kind: &str,
+    mut keys: toml::Table,
     folder: &Path,
     example: impl Fn(&Value) -> Option<Value>,
 ) -> Result<(StepAction, Vec<Unsent>)> {
     name_models(global, &mut keys).await?;
+
     let (mut marks, mut numbers) = (Marks::default(), Vec::new());
     for (key, value) in &mut keys {
-        mark((kind, folder), &mut vec![key.clone()], value, &mut marks, &mut numbers)
+        mark(kind, folder, &mut vec![key.clone()], value, &mut marks, &mut numbers)
             .map_err(CliError::usage)?;
     }
+
     let numbers = numbers.into_iter().filter_map(|(path, it)| Some((path, example(&it)?, it)));
     let numbers: Vec<_> = numbers.collect();
     numbers.iter().for_each(|(path, example, _)| set(&mut keys, path, example));
+
     let (child, unsent) = build(global, kind, keys.clone())
         .await
         .map_err(|error| error.reworded(|text| marks.unmark(text)))?;
     let (first, mut template) = (json!(child), json!(child));
     marks.insert(&mut template).map_err(CliError::usage)?;
-    // The place of a number in the result is where another number makes a difference.
+
+    // To find where a number ends up in the child, rebuild it with another number and compare.
     for (path, example, expression) in &numbers {
         let mut is_placed = false;
         for other in others(example) {
@@ -94,16 +102,18 @@ pub(super) async fn action(
             )));
         }
     }
+
     for place in ["/spec/batch/output", "/spec/output"] {
         if let Some(output) = template.pointer_mut(place).filter(|it| *it == OWN_ADDRESS) {
             *output = get(&format!("Execution.{OWN_OUTPUT}"));
         }
     }
+
     let is_unowned = matches!(kind, "combine" | "register" | "approve" | "deploy" | "monitor");
     Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, unsent))
 }
 
-/// Replaces the addresses of MLflow with names that the leader knows.
+/// Replaces MLflow model URIs with names that the leader can resolve.
 async fn name_models(global: &Global, keys: &mut toml::Table) -> Result<()> {
     for (_, value) in keys.iter_mut().filter(|(key, _)| matches!(key.as_str(), "model" | "models"))
     {
@@ -111,6 +121,7 @@ async fn name_models(global: &Global, keys: &mut toml::Table) -> Result<()> {
             toml::Value::Array(all) => all.as_mut_slice(),
             one => std::slice::from_mut(one),
         };
+
         for one in all {
             let toml::Value::String(text) = one else { continue };
             // `combine` also takes CONTAINER=MODEL.
@@ -124,7 +135,8 @@ async fn name_models(global: &Global, keys: &mut toml::Table) -> Result<()> {
     Ok(())
 }
 
-/// The local data of a step that have no placeholders and do not exist. An earlier step may create them.
+/// Returns the step's local input paths that have no placeholders and do not exist. An earlier step
+/// may still create them.
 pub(super) fn missing_data<'a>(action: &'a StepAction, commands: &[Unsent]) -> Vec<&'a str> {
     let StepAction::Start { child, .. } = action else { return Vec::new() };
     let channels = |it: &Unsent| child.pointer(&it.pointer)?.get("channels")?.as_object();
@@ -134,9 +146,11 @@ pub(super) fn missing_data<'a>(action: &'a StepAction, commands: &[Unsent]) -> V
     paths.filter(|path| !Path::new(path).exists()).collect()
 }
 
-/// Marks the placeholders below a key, and collects those that may stand for a number.
+/// Replaces the placeholders in `value` with markers, and collects those that may stand for a
+/// number.
 fn mark(
-    step @ (kind, folder): (&str, &Path),
+    kind: &str,
+    folder: &Path,
     path: &mut Vec<String>,
     value: &mut toml::Value,
     marks: &mut Marks,
@@ -160,16 +174,17 @@ fn mark(
                 true => marks.mark(name)? + &marks.mark_address(rest, folder)?,
                 false => marks.mark(text)?,
             };
+
             let whole = marks.whole(text).filter(|_| !TEXTS.contains(&&*path[0]));
             numbers.extend(whole.map(|expression| (path.clone(), expression.clone())));
         }
         toml::Value::Array(all) => {
-            all.iter_mut().try_for_each(|it| mark(step, path, it, marks, &mut Vec::new()))?;
+            all.iter_mut().try_for_each(|item| mark(kind, folder, path, item, marks, &mut Vec::new()))?;
         }
         toml::Value::Table(table) => {
             for (key, inner) in table {
                 path.push(key.clone());
-                mark(step, path, inner, marks, numbers)?;
+                mark(kind, folder, path, inner, marks, numbers)?;
                 path.pop();
             }
         }
@@ -185,7 +200,7 @@ fn set(keys: &mut toml::Table, path: &[String], number: &Value) {
     }
 }
 
-/// Numbers that are likely to be allowed where this one is.
+/// Returns other numbers that are likely to be valid wherever `number` is.
 fn others(number: &Value) -> Vec<Value> {
     match (number.as_i64(), number.as_f64().unwrap_or_default()) {
         (Some(whole), _) => {
@@ -196,7 +211,8 @@ fn others(number: &Value) -> Vec<Value> {
     }
 }
 
-/// Puts an expression where `second` differs from `first`. Returns whether all differences are `number` itself.
+/// Writes `expression` into `template` wherever `probed` differs from `baseline`. Returns whether
+/// every differing value equals `number`.
 fn place(
     template: &mut Value,
     first: &Value,
@@ -210,7 +226,7 @@ fn place(
             template.clone_from(expression);
             found.as_f64() == number.as_f64()
         }
-        // The hyperparameters of a command are texts.
+        // A command's hyperparameters are strings.
         (Value::String(found), template) if first.is_string() => {
             *template = join(vec![expression.clone()]);
             found.parse().ok() == number.as_f64()
@@ -226,7 +242,8 @@ fn place(
     }
 }
 
-/// The record of a table without placeholders. It needs no cluster, unless a job starts from a model.
+/// Builds the child from a table without placeholders. A cluster is needed only if a job starts
+/// from a model.
 async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Child, Vec<Unsent>)> {
     const ORIGIN: &str = "its table";
     if matches!(
@@ -246,6 +263,7 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             "remove `name`: each run names the record after itself and the step",
         ));
     }
+
     let child = match kind {
         "run" => {
             let args = run::of_table(ORIGIN, keys)?;
@@ -265,7 +283,9 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
                 ORIGIN,
                 toml::Table::from_iter([("command".to_owned(), toml::Value::from(kind))]),
             )?;
-            // It needs no folder. Only a server needs secrets, and the cache cannot see its rows.
+
+            // These steps need no code folder. Only one that reads from a server needs secrets, and
+            // the cache cannot see that server's rows.
             args.command.truncate(reads_server.into());
             args.shared_folder = reads_server;
             let unsent = Unsent { pointer: String::new(), args, secrets };
@@ -306,7 +326,7 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
     Ok((child, Vec::new()))
 }
 
-/// The keys of a job file. They change those of `file`, if there is one.
+/// Builds a job spec from a table of job file keys, which override those in its `file`, if any.
 async fn job(global: &Global, mut keys: toml::Table) -> Result<JobSpec> {
     fn merge(into: &mut toml::Table, keys: toml::Table) {
         for (key, value) in keys {
@@ -316,16 +336,20 @@ async fn job(global: &Global, mut keys: toml::Table) -> Result<JobSpec> {
             }
         }
     }
+
     let (mut all, file) = (toml::Table::new(), keys.remove("file"));
     let file = file.as_ref().map(|file| Path::new(file.as_str().unwrap_or_default()));
     if let Some(file) = file {
         all = api::document::parse(&api::document::read_text(file)?, &file.to_string_lossy())?;
     }
     merge(&mut all, keys);
+
     let folder = Path::new(".").join(file.and_then(Path::parent).unwrap_or(Path::new("")));
-    // First without the text below, whose lines are not those of any file.
+    // Validate the table first: errors from the serialized text below would cite lines that match
+    // no file.
     api::document::from_table::<JobSpec>(all.clone(), "job")?;
     let mut job = JobSpec::parse(&toml::to_string(&all).or_usage("job")?, "job", &folder, &[])?;
+
     job_file::resolve(global, &mut job, Some(&folder)).await?;
     let job = job_file::check(job)?;
     data::read(&job, Some(CHECKED_BYTES_MAX))?;

@@ -1,4 +1,4 @@
-//! The requests of a load test.
+//! Collects the sample requests that `cluster recommend` sends in its load tests.
 
 use std::io::Cursor;
 use std::path::PathBuf;
@@ -20,14 +20,16 @@ use store::{Buckets, Inputs};
 use crate::commands::models;
 use crate::error::{CliError, Result};
 
-/// Most captured requests that are used, and the most that is read to find them.
+/// The maximum number of captured requests to use. The next two constants limit the search for
+/// them.
 const CAPTURED_MAX: usize = 200;
 const READ_BYTES_MAX: u64 = 4 << 20;
 const FILES_MAX: usize = 50;
-/// The inference id of the made-up rows with which monitors ask a model (`python/cohort/monitor/capture.py`).
+/// The inference id of the synthetic rows that monitors send to a model
+/// (`python/cohort/monitor/capture.py`).
 const OWN_REQUEST: &str = "cohort-clarify";
 
-/// Each file is one request.
+/// Reads one request from each file. All must have the same content type.
 pub(super) fn of_files(files: &[PathBuf], content_type: Option<&str>) -> Result<Samples> {
     let mut samples = Samples::default();
     for file in files {
@@ -39,13 +41,15 @@ pub(super) fn of_files(files: &[PathBuf], content_type: Option<&str>) -> Result<
                 "`{file}` has the type {own}, expected {first} as the first request"
             )));
         }
+
         samples.content_type = own.into();
         samples.bodies.push(STANDARD.encode(body));
     }
     Ok(samples)
 }
 
-/// What an endpoint of the model has captured last, or else a request that every built-in model of its kind takes.
+/// Returns the latest requests captured by one of the model's endpoints, or else a synthetic
+/// request for a built-in model.
 pub(super) async fn usual(
     client: &ClusterClient,
     store: &StoreSection,
@@ -68,6 +72,7 @@ pub(super) async fn usual(
             }
         }
     }
+
     let found = client.version(&model.to_string()).await?;
     let (content_type, body, what) = match model::state(&found) {
         State::Ready(files) if files.algorithm == "transformer" => {
@@ -85,19 +90,22 @@ pub(super) async fn usual(
             return Err(CliError::usage(text).with_hint("give one with --input FILE, or let an endpoint capture some: `cluster deploy --capture 100`"));
         }
     };
+
     eprintln!("using a made-up request, {what}; --input gives real ones");
     Ok(Samples { content_type: content_type.into(), bodies: vec![STANDARD.encode(body)] })
 }
 
-/// The requests in the newest file that has any.
+/// Returns the requests in the newest capture file that has any.
 async fn captured(store: &StoreSection, place: &str, mark: Option<&str>) -> Option<Samples> {
-    // A bucket that nothing was written to yet must not be looked for in AWS.
+    // Do not look in AWS for a bucket that has not been written to yet.
     if !Buckets::at(store, place).accepts(place) {
         return None;
     }
+
     let (inputs, mut files) = Inputs::list(&format!("{place}/"), None, store).await.ok()?;
     files.retain(|(name, _)| mark.is_none_or(|mark| !is_foreign(name, mark)));
     files.sort_by(|a, b| b.0.cmp(&a.0));
+
     for (_, file) in files.iter().take(FILES_MAX) {
         let content = inputs.read(file, 0..file.bytes.min(READ_BYTES_MAX)).await.ok()?;
         if let Some(samples) = of_lines(&content) {
@@ -107,12 +115,14 @@ async fn captured(store: &StoreSection, place: &str, mark: Option<&str>) -> Opti
     None
 }
 
-/// The requests of users that have the type of the first one.
+/// Parses the users' requests in a capture file, keeping those with the first request's content
+/// type.
 fn of_lines(content: &[u8]) -> Option<Samples> {
     let (mut samples, mut bytes) = (Samples::default(), 0);
     let lines = content.split(|byte| *byte == b'\n');
     let lines = lines.filter_map(|line| serde_json::from_slice::<Value>(line).ok());
     let lines = lines.filter(|line| line["eventMetadata"]["inferenceId"] != OWN_REQUEST);
+
     for line in lines.take(CAPTURED_MAX) {
         let input = &line["captureData"]["endpointInput"];
         let Some(data) = input["data"].as_str() else { continue };
@@ -120,12 +130,14 @@ fn of_lines(content: &[u8]) -> Option<Samples> {
             input["observedContentType"].as_str().unwrap_or("application/octet-stream");
         let body =
             if input["encoding"] == "BASE64" { data.to_owned() } else { STANDARD.encode(data) };
+
         let is_alike = samples.bodies.is_empty() || samples.content_type == content_type;
         if is_alike && bytes + body.len() <= SAMPLE_BYTES_MAX {
             (samples.content_type, bytes) = (content_type.into(), bytes + body.len());
             samples.bodies.push(body);
         }
     }
+
     (bytes > 0).then_some(samples)
 }
 
@@ -142,8 +154,10 @@ mod tests {
                 json!({ "endpointInput": { "observedContentType": "text/csv", "data": data } });
             format!("{}\n", json!({ "captureData": data, "eventMetadata": { "inferenceId": id } }))
         };
+
         let own = line(OWN_REQUEST, "0,0");
         assert_eq!(of_lines(own.as_bytes()), None);
+
         let samples = of_lines([own, line("a", "1,2")].concat().as_bytes()).expect("one");
         assert_eq!(samples.bodies, [STANDARD.encode("1,2")]);
     }

@@ -1,31 +1,31 @@
-//! Commands in job files, in the section `[run]`.
+//! Parses the `[run]` section of a job file, which describes a command.
 
 use crate::args::{Run, Submit};
 use crate::commands::table;
 use crate::error::{CliError, Result};
 
-/// The command of a job file with a section `[run]`, whose keys are the options of `cluster run`. `None` if the file has
-/// no such section.
-pub fn of_file(args: &Submit) -> Result<Option<Run>> {
-    let Some((origin, mut run)) = table::in_file(args, "run")? else { return Ok(None) };
+/// The command of a job file with a section `[run]`, whose keys are the options of `cluster run`.
+pub fn of_file(args: &Submit, file: toml::Table) -> Result<Run> {
+    let (origin, mut run) = table::in_file(args, file, "run")?;
     // Earlier releases have run such a file.
     if let Some(problem) = needs_shell(&run) {
         eprintln!("warning: {origin}: {problem}");
     }
+
     let command = words_in(&origin, &mut run)?;
     let run: Run = table::options(&origin, "run", &run, command)?;
     let detach = !args.follow && !args.local;
     let experiment = args.experiment.clone().or(run.experiment);
-    Ok(Some(Run { local: args.local, detach, experiment, ..run }))
+    Ok(Run { local: args.local, detach, experiment, ..run })
 }
 
-/// The options in a table `[run]`. `origin`: where it is, for messages.
+/// Parses a `[run]` table. `origin` locates the table in error messages.
 pub fn of_table(origin: &str, mut run: toml::Table) -> Result<Run> {
     let command = command_in(origin, &mut run)?;
     table::options(origin, "run", &run, command)
 }
 
-/// Removes the key `command` from a table, and returns its words.
+/// Removes `command` from a table and returns its words. Rejects shell operators.
 pub fn command_in(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
     match needs_shell(table) {
         Some(problem) => Err(CliError::usage(format!("{origin}: {problem}"))),
@@ -33,7 +33,7 @@ pub fn command_in(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> 
     }
 }
 
-/// What is wrong with a `command` that is written for a shell.
+/// Returns an error message if `command` contains a shell operator.
 fn needs_shell(table: &toml::Table) -> Option<String> {
     let operator = shell_operator(table.get("command")?.as_str()?)?;
     Some(format!(
@@ -42,10 +42,11 @@ fn needs_shell(table: &toml::Table) -> Option<String> {
     ))
 }
 
-/// The first operator of a shell that is not quoted or in a comment.
+/// Returns the first shell operator outside quotes and comments.
 fn shell_operator(line: &str) -> Option<&'static str> {
     const OPERATORS: [&str; 7] = [">>", "&&", "||", ">", "<", "|", ";"];
     let (mut letters, mut closing, mut begins_word) = (line.char_indices(), None, true);
+
     while let Some((at, letter)) = letters.next() {
         match (closing, letter) {
             (None | Some('"'), '\\') => drop(letters.next()),
@@ -74,6 +75,7 @@ fn words_in(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
         None => Some(Vec::new()),
         _ => None,
     };
+
     command.ok_or_else(|| {
         wrong("expected command = \"python3 train.py\", or a list of strings".to_owned())
     })

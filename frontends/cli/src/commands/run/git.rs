@@ -1,5 +1,5 @@
-//! The credentials with which git on this machine reaches private packages. They go along with the command, encrypted, and
-//! only the installation of the packages gets them.
+//! Collects this machine's git credentials for private Python packages. They are sent encrypted
+//! with the command, and only the package installation can see them.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -13,31 +13,36 @@ use regex::Regex;
 
 use crate::error::{Context, Result};
 
-/// Asks git for each host that these requirements name, also in the files that they include. Hosts for which it knows nothing are left out.
+/// Returns git's credentials for each host named in `requirements` or in the files that it
+/// includes. Hosts without stored credentials are skipped.
 pub fn credentials(requirements: &Path) -> Result<Vec<(String, Secret)>> {
     let files = worker::requirements(requirements);
     let files = files.or_usage(requirements.display().to_string())?;
+
     // `git+https://…` in requirements.txt, `git = "https://…"` in pyproject.toml and uv.lock.
     let address = Regex::new(r#"git(?:\+|\s*=\s*")(https?://[^/\s"]+/)"#);
     let address = address.or_internal("cannot read the requirements")?;
     let found = files.iter().flat_map(|(_, text)| address.captures_iter(text));
-    let hosts: BTreeSet<&str> = found.map(|found| found.extract::<1>().1[0]).collect();
+    let hosts: BTreeSet<&str> = found.map(|captures| captures.extract()).map(|(_, [url])| url).collect();
+
     Ok(hosts.into_iter().filter_map(ask).collect())
 }
 
 fn ask(address: &str) -> Option<(String, Secret)> {
     let mut git = Command::new("git");
-    // Only what git knows already: nobody expects a question now.
+    // Use only stored credentials: the user does not expect a prompt here.
     git.args(["credential", "fill"]).env("GIT_TERMINAL_PROMPT", "0").env("GIT_ASKPASS", "true");
     let mut git =
         git.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     git.stdin.take()?.write_all(format!("url={address}\n\n").as_bytes()).ok()?;
+
     let answer = git.wait_with_output().ok().filter(|answer| answer.status.success())?;
     let answer = String::from_utf8_lossy(&answer.stdout).into_owned();
     let field = |name: &str| {
         let value = answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         value.filter(|value| !value.is_empty())
     };
+
     let encoded = |name: &str| Some(utf8_percent_encode(field(name)?, NON_ALPHANUMERIC));
     let (protocol, host) = (field("protocol")?, field("host")?);
     let value = format!("{protocol}://{}:{}@{host}/", encoded("username")?, encoded("password")?);

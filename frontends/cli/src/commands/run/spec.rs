@@ -1,4 +1,4 @@
-//! What the options of `cluster run` mean.
+//! Converts the options of `cluster run` into a command spec.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ use crate::args::Run;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 
-/// Further variables that select versions of programs.
+/// Additional environment variables that select tool versions.
 const VERSIONS: [&str; 5] =
     ["CONDA_DEFAULT_ENV", "PYENV_VERSION", "PYTHONHOME", "CUDA_HOME", "JAVA_HOME"];
 
-/// The command that the options describe.
+/// Builds the command spec that the options describe.
 pub fn spec(args: &Run) -> Result<CommandSpec> {
-    // Not the interpreter's name, if there is a script.
+    // Name the run after its script, if there is one, rather than the interpreter.
     let is_script = |text: &&String| text.ends_with(".py") || text.ends_with(".sh");
     let program =
         args.command.iter().find(is_script).or(args.command.first()).or(args.image.as_ref());
@@ -32,15 +32,17 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
     let program = program.to_string_lossy();
     let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let program: String = program.chars().take(40).map(legal).collect();
+
     let name: Name = match &args.name {
         Some(name) => name.parse()?,
-        // A random number, so that the same program can run several times at once.
+        // Add a random suffix, so that the same program can run several times at once.
         None => {
             let number = api::random::random_hex::<4>()
                 .map_err(|error| CliError::internal(error.to_string()))?;
             format!("{program}-{number}").trim_matches('-').parse()?
         }
     };
+
     let resources = TaskResources { cpus: args.cpus, memory: args.memory, gpus: args.gpus };
     resources.validate().map_err(|error| CliError::usage(error.to_string()))?;
     if worker::is_mpi(&args.command)
@@ -51,12 +53,14 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
         return Err(CliError::usage(text)
             .with_hint("with one rank, `mpirun -np N` starts N processes that share its limits"));
     }
+
     let folder = std::env::current_dir().ok();
     let switches = [(COLD_VARIABLE, args.cold), (RECOVER_VARIABLE, args.recover)];
     let switches = switches.into_iter().filter(|(_, is_on)| *is_on);
     let switches = switches.map(|(name, _)| Ok((name.to_owned(), "1".to_owned())));
     let environment =
         args.env.iter().map(|text| variable(text)).chain(switches).collect::<Result<_>>()?;
+
     let (ranks, retries) = (args.ranks, args.retries);
     let metrics = args.metric.iter().map(|text| metric(text)).collect::<Result<_>>()?;
     let python = args.requirements.as_ref().map(|file| python(file, args.fresh)).transpose()?;
@@ -66,6 +70,7 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
     if let Some(name) = args.pipe.iter().find(|name| !channels.contains_key(*name)) {
         return Err(CliError::usage(format!("--pipe {name}: there is no --data {name}=URI")));
     }
+
     let limits = [(Limit::Running, args.max_time), (Limit::Queued, args.max_wait)];
     Ok(CommandSpec {
         experiment: args.experiment.clone(),
@@ -109,8 +114,7 @@ fn keep(args: &Run) -> Option<Box<CheckpointPolicy>> {
     (chosen != usual).then(|| Box::new(chosen))
 }
 
-/// The variables with which a program on this machine finds the same programs and packages as this shell, unless it has an
-/// environment of its own. All others are left out, because the cluster stores these and they could be secrets.
+/// Returns [`active_shell_variables`], or nothing if the command has its own image or requirements.
 pub fn shell(args: &Run) -> BTreeMap<String, String> {
     if args.image.is_some() || args.requirements.is_some() {
         return BTreeMap::new();
@@ -118,11 +122,13 @@ pub fn shell(args: &Run) -> BTreeMap<String, String> {
     active_shell()
 }
 
-/// The same for a program that has none.
+/// Returns the variables that let a program on this machine find the same tools and packages as
+/// this shell. Other variables are omitted, because they could be secrets and the cluster stores
+/// the result.
 pub fn active_shell() -> BTreeMap<String, String> {
     let active: Vec<String> = ACTIVE_ENVIRONMENT.iter().flat_map(std::env::var).collect();
     let is_wanted = |(name, value): &(String, String)| {
-        // Conda's packages set such variables when the environment is activated.
+        // Conda packages set variables that point into the environment when it is activated.
         let is_inside =
             active.iter().any(|folder| folder.len() > 1 && Path::new(value).starts_with(folder))
                 && Path::new(value).exists()
@@ -130,6 +136,7 @@ pub fn active_shell() -> BTreeMap<String, String> {
         let mut known = ACTIVE_ENVIRONMENT.iter().chain(&SEARCH_PATHS).chain(&VERSIONS);
         !value.is_empty() && (is_inside || known.any(|known| known == name))
     };
+
     let texts = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     texts.filter(is_wanted).collect()
@@ -147,23 +154,24 @@ fn rules(given: &[(String, Rule)]) -> Result<Rules> {
     Ok(rules)
 }
 
-/// A tag from `KEY=VALUE`.
+/// Parses a tag from `KEY=VALUE`.
 pub fn tag(text: &str) -> Result<(String, String)> {
     let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
     let pair = pair.map(|(key, value)| (key.to_owned(), value.to_owned()));
     pair.ok_or_else(|| CliError::usage(format!("--tag {text}: expected KEY=VALUE")))
 }
 
-/// The Python environment of a file in this folder.
+/// Describes the Python environment for a requirements file in the current folder.
 fn python(file: &Path, is_fresh: bool) -> Result<PythonSpec> {
     Ok(PythonSpec { requirements: inside("--requirements", file)?, is_fresh })
 }
 
-/// An image with a name, or a file in this folder.
+/// Describes a container image, given by name or as a file in the current folder.
 fn image(name: &str, args: &Run) -> Result<ImageSpec> {
     if name.is_empty() || name.starts_with('-') {
         return Err(CliError::usage(format!("--image `{name}`: expected a name or a file")));
     }
+
     let path = Path::new(name);
     let is_path = name.starts_with(['.', '/']) || path.is_file();
     let name = match is_path {
@@ -173,7 +181,8 @@ fn image(name: &str, args: &Run) -> Result<ImageSpec> {
     Ok(ImageSpec { name, is_fresh: args.fresh, is_read_only: args.read_only, digest: None })
 }
 
-/// The path of a file relative to this folder, which goes along to the workers.
+/// Returns `file` relative to the current folder. The file must be inside that folder, which is
+/// sent to the workers.
 fn inside(option: &str, file: &Path) -> Result<PathBuf> {
     let name = file.display();
     let found = file.canonicalize().or_usage(format!("{option} {name}"))?;
@@ -184,7 +193,7 @@ fn inside(option: &str, file: &Path) -> Result<PathBuf> {
     })
 }
 
-/// The name and the address of a data channel from `NAME=URI`.
+/// Parses a data channel's name and URI from `NAME=URI`.
 fn channel(text: &str) -> Result<(String, String)> {
     let expected = || CliError::usage(format!("--data {text}: expected NAME=URI"));
     let (name, uri) = text.split_once('=').ok_or_else(expected)?;
@@ -192,7 +201,7 @@ fn channel(text: &str) -> Result<(String, String)> {
     uris.into_iter().next().ok_or_else(expected)
 }
 
-/// A secret variable from `NAME`, whose value is in this shell, or `NAME=FILE`.
+/// Reads a secret given as `NAME` (from this shell's environment) or as `NAME=FILE`.
 pub fn secret(text: &str) -> Result<(String, Secret)> {
     let Some((name, file)) = text.split_once('=') else {
         let value = std::env::var(text);
@@ -215,7 +224,7 @@ pub async fn encrypt(
     Ok(encrypted)
 }
 
-/// The name of a metric and its regular expression from `NAME=REGEX`.
+/// Parses a metric's name and regular expression from `NAME=REGEX`.
 fn metric(text: &str) -> Result<(String, String)> {
     let expected = || CliError::usage(format!("--metric '{text}': expected NAME=REGEX"));
     let (name, pattern) = text.split_once('=').ok_or_else(expected)?;
@@ -223,7 +232,7 @@ fn metric(text: &str) -> Result<(String, String)> {
     Ok((name.to_owned(), pattern.to_owned()))
 }
 
-/// An environment variable from `KEY=VALUE` or `KEY`.
+/// Parses an environment variable from `KEY=VALUE`, or from `KEY` with this shell's value.
 pub fn variable(text: &str) -> Result<(String, String)> {
     let (key, value) = match text.split_once('=') {
         Some((key, value)) => (key, value.to_owned()),
@@ -232,6 +241,7 @@ pub fn variable(text: &str) -> Result<(String, String)> {
             (text, value.or_usage(format!("--env {text}: this shell has no such variable"))?)
         }
     };
+
     if key.is_empty() {
         return Err(CliError::usage(format!("--env {text}: expected KEY=VALUE")));
     }

@@ -1,4 +1,5 @@
-//! Has the leader adopt a stored run, and shows the progress.
+//! Asks the leader to adopt (take over) a run that another cluster left in the store, and shows the
+//! progress.
 
 use std::time::Duration;
 
@@ -20,9 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Launched {
     /// The run's record.
     pub record: Workload<Spec>,
-    /// The output of generations up to this one is old.
+    /// Output from this generation (restart) and earlier ones predates the launch.
     pub last_old_generation: Generation,
-    /// Whether it continues an earlier run.
+    /// Whether this continues an earlier run.
     pub is_resumed: bool,
 }
 
@@ -74,13 +75,14 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
     }
 }
 
-/// Names the secrets that the stored run had and `spec` lacks.
+/// Fails if `spec` lacks secrets that the stored run had.
 fn check_secrets(run: &StoredRun, spec: &Spec) -> Result<()> {
     let Spec::Command(command) = spec else { return Ok(()) };
     let is_given = |name: &String| {
         command.secrets.contains_key(name) || command.environment.contains_key(name)
     };
     let missing = run.secrets.iter().filter(|name| !is_given(name));
+
     if missing.clone().any(|name| name.starts_with(GIT_SECRET)) {
         let text = format!(
             "`{}` needs git's credentials for its packages, which are never stored",
@@ -89,6 +91,7 @@ fn check_secrets(run: &StoredRun, spec: &Spec) -> Result<()> {
         return Err(CliError::usage(text)
             .with_hint("repeat its `cluster run` with --resume where git has them"));
     }
+
     let options: Vec<String> = missing
         .map(|name| format!("--secret {}", shlex::try_quote(name).unwrap_or_default()))
         .collect();

@@ -25,7 +25,7 @@ use crate::waiting::announce;
 /// A cluster counts as gone after it has missed this many idle heartbeats.
 const MISSED_IDLE_HEARTBEATS: u32 = 3;
 const READS_AT_ONCE: usize = 32;
-/// The folders that have objects of several clusters.
+/// The store folders that hold objects from several clusters.
 const SHARED_FOLDERS: [&str; 4] = ["jobs", "imported", "pipelines", keys::RUNS];
 
 /// Arguments of `cluster store delete`.
@@ -33,10 +33,10 @@ const SHARED_FOLDERS: [&str; 4] = ["jobs", "imported", "pipelines", keys::RUNS];
 pub struct Delete {
     /// The cluster, as `cluster store clusters` names it.
     cluster: String,
-    /// Really delete. Without this, the command only says what it would delete.
+    /// Really delete. Without this, the command only prints what it would delete.
     #[arg(long)]
     yes: bool,
-    /// Also if the cluster was alive a few minutes ago or has no heartbeat, and may still be running.
+    /// Delete even if the cluster may still be running, because its heartbeat is recent or missing.
     #[arg(long, requires = "yes")]
     force: bool,
 }
@@ -45,6 +45,7 @@ pub struct Delete {
 #[derive(Serialize)]
 struct OtherCluster {
     cluster: String,
+    /// The marker that identifies the cluster in the store. `cluster` is its short form.
     mark: String,
     heartbeat: Option<Heartbeat>,
 }
@@ -73,6 +74,7 @@ async fn other_clusters(store: &Store, client: &ClusterClient) -> Result<Vec<Oth
 pub(super) async fn list(global: &Global) -> Result<()> {
     let (store, client) = open(global).await?;
     let others = other_clusters(&store, &client).await?;
+
     let row = |other: &OtherCluster| {
         let heartbeat = match &other.heartbeat {
             Some(beat) if beat.is_busy => {
@@ -83,6 +85,7 @@ pub(super) async fn list(global: &Global) -> Result<()> {
         };
         vec![other.cluster.clone(), heartbeat]
     };
+
     output::list(
         global,
         &others,
@@ -147,6 +150,7 @@ async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<
             None => return refuse(format!("writes no heartbeat, {advice}")),
         }
     }
+
     if heartbeat.is_some_and(|beat| beat.is_busy)
         && announce("a heartbeat of the cluster", Heartbeat::is_beating(store, &other.mark)).await?
     {
@@ -155,7 +159,8 @@ async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<
     Ok(())
 }
 
-/// Refuses while an unfinished run of this cluster reads one of the objects, such as the model that it fine-tunes.
+/// Fails if this cluster still needs one of the objects, such as a model that an unfinished run
+/// fine-tunes.
 async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<()> {
     let store_uri = client.whoami().await?.store_uri;
     let store_prefix = format!("{}/", store_uri.trim_end_matches('/'));
@@ -164,7 +169,7 @@ async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<
 
     for kind in [KIND_JOB, KIND_COMMAND] {
         let runs: Vec<Workload<Spec>> = client.records(kind, Vec::new()).await?;
-        // Clusters of earlier releases have used the same ids.
+        // Clusters on earlier releases could assign the same ids.
         if let Some(run) = runs.iter().find(|run| objects.ids.contains(run.id.as_str())) {
             let text = format!(
                 "both clusters have a run in `jobs/{}`: `cluster delete` it here first",
@@ -193,9 +198,9 @@ async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<
 /// The objects that are known to belong to one cluster.
 struct OwnedObjects {
     tag: String,
-    /// The ids that it has claimed or described.
+    /// The run ids that the cluster has claimed or has stored descriptions for.
     ids: BTreeSet<String>,
-    /// The folders that it has for itself.
+    /// The folders that only that cluster uses.
     folders: Vec<String>,
 }
 
@@ -231,7 +236,7 @@ impl OwnedObjects {
         keys::workload_id(key).is_some_and(|id| self.ids.contains(id)) || has_tag(key, &self.tag)
     }
 
-    /// Descriptions go last, so that a repeated command still finds the runs.
+    /// Deletes the objects. Run descriptions go last, so that a retry still finds the runs.
     async fn delete(&self, store: &Store) -> Result<()> {
         for folder in &self.folders {
             store.delete_below(folder, |_| false).await?;

@@ -1,4 +1,4 @@
-//! Compares the data of a run that is to continue with those that it has read so far.
+//! Checks whether a run's input data has changed before the run is resumed.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use api::tracking::Dataset;
 
 use crate::waiting::announce;
 
-/// The address of each data channel.
+/// Returns the URI of each data channel.
 pub fn channels(spec: &Spec) -> BTreeMap<String, String> {
     match spec {
         Spec::Job(job) => job.channel_uris(),
@@ -18,7 +18,8 @@ pub fn channels(spec: &Spec) -> BTreeMap<String, String> {
     }
 }
 
-/// Describes each channel that has changed. `recorded` has the digests that the workers of the run have found.
+/// Describes each channel that has changed. `recorded` holds the digests that the run's workers
+/// computed.
 pub async fn changes(
     before: &Spec,
     recorded: &[Dataset],
@@ -44,11 +45,13 @@ pub async fn changes(
             Some(true) | None => {}
         }
     }
+
     changes.extend(old_channels.keys().map(|name| format!("the data channel `{name}` is missing")));
     changes
 }
 
-/// `None` if that cannot be told, as when only the workers can read the data.
+/// Returns whether a channel still matches its recorded digest, or `None` if that is unknown, as
+/// when only the workers can read the data.
 async fn has_same_content(
     name: &str,
     uri: &str,
@@ -59,7 +62,8 @@ async fn has_same_content(
     let mut known = recorded.iter().filter(|dataset| {
         dataset.name == name && dataset.digest_of().is_some() && !dataset.digest.is_empty()
     });
-    // Ranks refuse other data than their first. A command may have been resumed with new ones on purpose.
+    // A job's ranks accept only the data that they first read. A command may have been resumed with
+    // new data on purpose.
     let expected = if matches!(spec, Spec::Job(_)) { known.next() } else { known.next_back() }?;
 
     let selection = match spec {
@@ -88,9 +92,10 @@ fn compare(expected: &Dataset, found: &DataDigest) -> Option<bool> {
     if expected.digest == found.digest {
         return Some(true);
     }
+
     let has_same_size =
         expected.figure("files") == found.files && expected.figure("bytes") == found.bytes;
-    // A copy on a new host has other modification times.
+    // A copy on a new host has different modification times.
     let is_comparable = expected.digest_of() == Some(found.of) && found.of != DigestOf::Times;
     (is_comparable || !has_same_size).then_some(false)
 }

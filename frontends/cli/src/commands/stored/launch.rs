@@ -1,4 +1,6 @@
-//! Starts a job or command. With `--resume`, an earlier run of its name is continued, or left alone if it has succeeded.
+//! Starts a job or command. With `--resume`, an earlier run with the same name is continued, or
+//! left alone if it succeeded. That run may belong to this cluster, or be a *stored run* that
+//! another cluster left in the store.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::output;
 use crate::signals::Signals;
 use crate::waiting::announce;
 
-/// A submission does not wait longer than this for a hint.
+/// How long a submission may be delayed by looking for an unfinished run to mention.
 const HINT_WAIT: Duration = Duration::from_secs(3);
 
 /// A connection to the cluster on which runs are started.
@@ -32,9 +34,11 @@ pub struct Launcher<'a> {
 }
 
 impl Launcher<'_> {
-    /// Submits or continues a run. `None`: it has succeeded before, and its result is printed.
+    /// Submits or continues a run. If the run has already succeeded, prints its result and returns
+    /// `None`.
     ///
-    /// `signals`: those that the caller catches. They end this process during the long waits of a resume.
+    /// A caller that catches signals passes them as `signals`, so that they still exit the process
+    /// during a resume's long waits.
     pub async fn launch(
         &self,
         spec: Spec,
@@ -64,13 +68,14 @@ impl Launcher<'_> {
             }
             return self.continue_own(record, spec).await;
         }
+
         match self.stored_run(&spec).await? {
             Some(run) => self.continue_stored(&run, spec).await,
             None => self.submit(&spec).await.map(Some),
         }
     }
 
-    /// Submits a new run, whatever has had its name before.
+    /// Submits a new run without resuming any earlier run of the same name.
     pub async fn submit(&self, spec: &Spec) -> Result<Launched> {
         let record = match self.client.submit(spec).await {
             Err(error @ ClientError::Exists(_)) => {
@@ -95,28 +100,32 @@ impl Launcher<'_> {
                 run.map(|run| format!("@{} in the store ({})", run.id, lookup::summary(run)))
             }
         };
+
         Ok(unfinished.map(|run| {
             format!("note: this starts `{name}` from the beginning; with --resume, it would continue the run {run}")
         }))
     }
 
-    /// The newest run of this name in the caller's project.
+    /// Returns the newest run with this name in the caller's project.
     async fn own_run(&self, spec: &Spec) -> Result<Option<Workload<Spec>>> {
         let record = match self.client.probing().workload(spec.kind(), spec.name().as_str()).await {
             Err(ClientError::NotFound(_) | ClientError::Denied(_)) => return Ok(None),
             found => found?,
         };
+
         // The name may also be the id of a run with another name.
         let has_name = coordinator_core::full_name::same(&record.name, spec.name());
         let is_meant = has_name && record.project() == self.client.project().await?;
         Ok(is_meant.then_some(record))
     }
 
-    /// The run with which other clusters have continued one that has ended here without success.
+    /// Finds the stored run in which another cluster continued `record`, if `record` ended here
+    /// without success.
     async fn continuation_of(&self, record: &Workload<Spec>) -> Result<Option<StoredRun>> {
         if record.status.phase == Phase::Succeeded {
             return Ok(None);
         }
+
         let found =
             lookup::search(self.client, RunFilter::Name(stored_run::stored_name(record))).await?;
         match stored_run::continuation(found.runs, &record.id) {
@@ -144,6 +153,7 @@ impl Launcher<'_> {
                 other.id
             );
         }
+
         let has_same_settings =
             |run: &StoredRun| stored_run::changed_settings(&run.spec, spec).is_empty();
         if runs.iter().any(has_same_settings) {
@@ -173,7 +183,8 @@ impl Launcher<'_> {
         let id = format!("@{}", record.id);
         let phase = record.status.phase;
 
-        // A requeued script may have got other hosts, on which the run would wait for ever.
+        // A requeued script may have been given different hosts, on which the run would wait
+        // forever.
         let must_restart = !phase.is_terminal() && !has_same_resources(&record.spec, &spec);
         if must_restart {
             eprintln!("stopping `{}` to continue it with the new resources", spec.name());
@@ -209,6 +220,7 @@ impl Launcher<'_> {
         if changes.is_empty() {
             return Ok(());
         }
+
         let text = format!(
             "cannot resume `{}`: {}; undo that, or leave out --resume to start from the beginning",
             now.name(),
@@ -249,6 +261,7 @@ impl Launcher<'_> {
             "steps": model.map(|model| model.step),
             "metrics": model.map(|model| &model.metrics),
         });
+
         let mut text = format!("`{name}` has already succeeded: nothing to do");
         if let Some(address) = address {
             text.push_str(&format!("\nmodel: {}", output::cell(&address)));
@@ -275,7 +288,8 @@ fn has_same_resources(before: &Spec, now: &Spec) -> bool {
     }
 }
 
-/// Whether a job file says what the record has. The leader refuses a new specification for a job at its last step.
+/// Returns whether the job file matches the recorded job. An unchanged spec is not resent, because
+/// the leader rejects a new spec for a job at its last step.
 fn is_same_job(before: &Spec, now: &Spec) -> bool {
     let (Spec::Job(before), Spec::Job(now)) = (before, now) else { return false };
     *before == JobSpec { experiment: None, origin: before.origin.clone(), ..now.clone() }

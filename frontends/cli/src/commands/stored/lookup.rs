@@ -1,4 +1,4 @@
-//! Finds the stored run that a user means.
+//! Resolves a name or id to a *stored run*: a run that another cluster left in the store.
 
 use api::ExitClass;
 use api::protocol::command::Command;
@@ -10,7 +10,7 @@ use coordinator_core::stored_run;
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// Most runs that a message names.
+/// The maximum number of runs listed in an error message.
 const NAMED_MAX: usize = 5;
 
 /// Asks the leader for the runs of other clusters.
@@ -18,7 +18,8 @@ pub async fn search(client: &ClusterClient, filter: RunFilter) -> Result<StoredR
     Ok(client.execute(&Command::StoredRuns { filter }).await?)
 }
 
-/// The runs that a name or id can mean. A damaged description is an error, because it may be that of the wanted run.
+/// Returns the runs that a name or id could refer to. A damaged run description is an error,
+/// because it may belong to the requested run.
 pub async fn candidates(client: &ClusterClient, filter: RunFilter) -> Result<Vec<StoredRun>> {
     let found = search(client, filter.clone()).await?;
     if let Some(problem) = found.unreadable.first() {
@@ -26,6 +27,7 @@ pub async fn candidates(client: &ClusterClient, filter: RunFilter) -> Result<Vec
             "restore or delete this object, or choose another run with `cluster resume @ID`",
         ));
     }
+
     if let RunFilter::Name(name) = filter
         && found.has_undescribed_files
     {
@@ -37,9 +39,10 @@ pub async fn candidates(client: &ClusterClient, filter: RunFilter) -> Result<Vec
     Ok(stored_run::candidates(found.runs))
 }
 
-/// The only one of the candidates, if there is any.
+/// Returns the only candidate, if any. Fails if there are several.
 pub fn require_unique(mut runs: Vec<StoredRun>) -> Result<Option<StoredRun>> {
     let [first, _, ..] = &runs[..] else { return Ok(runs.pop()) };
+
     let describe = |run: &StoredRun| {
         format!("@{} ({}, submitted {})", run.id, summary(run), output::ago(run.submitted_ms))
     };
@@ -53,12 +56,13 @@ pub fn require_unique(mut runs: Vec<StoredRun>) -> Result<Option<StoredRun>> {
     Err(CliError::new(ExitClass::Conflict, text))
 }
 
-/// The state for users. The store cannot say whether an unfinished run is still running.
+/// Returns the state to display. The store does not show whether an unfinished run is still
+/// running.
 pub fn state_label(run: &StoredRun) -> String {
     if run.state.is_terminal() { run.state.to_string() } else { "unfinished".to_owned() }
 }
 
-/// Such as "unfinished at step 200".
+/// Formats a run's progress, such as "unfinished at step 200".
 pub fn summary(run: &StoredRun) -> String {
     match run.step() {
         Some(step) => format!("{} at step {}", state_label(run), step.0),
@@ -66,7 +70,7 @@ pub fn summary(run: &StoredRun) -> String {
     }
 }
 
-/// The address of the finished model, for `cluster deploy`.
+/// Returns the finished model's URI, for `cluster deploy`.
 pub fn model_address(run: &StoredRun) -> Option<String> {
     let model = run.model.as_ref().filter(|_| run.state == Phase::Succeeded)?;
     Some(format!("{}/{}", run.store_uri, model.key))

@@ -1,4 +1,5 @@
-//! `cluster resume` for a run that only the store has.
+//! `cluster resume` for a run that another cluster left in the store. This cluster *adopts* the
+//! run: it copies the saved state and continues from there.
 
 use api::job::Ranks;
 use api::protocol::stored::{RunFilter, StoredRun};
@@ -16,7 +17,8 @@ use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// Adopts the run that `args` name. `None`: this cluster has such a run itself, or the store has none.
+/// Adopts the run that `args` names. Returns `None` if this cluster has that run itself, or the
+/// store does not have it.
 pub async fn from_store(
     global: &Global,
     access: &Access,
@@ -33,9 +35,12 @@ pub async fn from_store(
         }
         return Ok(None);
     }
+
     let Some(run) = find(client, &args.name).await? else { return Ok(None) };
     check_resumable(&run, args)?;
-    // The leader would refuse, too, but only after the run's code was read.
+
+    // Check the permission early. The leader would reject the request too, but only after the run's
+    // code had been read.
     client
         .whoami()
         .await?
@@ -57,14 +62,15 @@ pub async fn from_store(
         spec => spec.clone(),
     };
 
-    // The ranks of a job refuse changed training data themselves.
+    // Only warn here: a job's ranks reject changed training data themselves.
     for change in data::changes(&run.spec, &run.datasets, &spec, &access.store()?).await {
         eprintln!("warning: {}", output::cell(&change));
     }
     adopt(client, &run, spec).await.map(Some)
 }
 
-/// Whether the leader has an answer other than "not found". Resuming the record then reports any error.
+/// Returns `false` only if the leader reports "not found". Any other error surfaces when the record
+/// is resumed.
 async fn has_record(client: &ClusterClient, name: &str) -> bool {
     for kind in [KIND_JOB, KIND_COMMAND] {
         if !matches!(client.workload(kind, name).await, Err(ClientError::NotFound(_))) {
@@ -80,6 +86,7 @@ async fn find(client: &ClusterClient, text: &str) -> Result<Option<StoredRun>> {
     if !text.starts_with('@') {
         runs = lookup::candidates(client, RunFilter::Name(name.clone())).await?;
     }
+
     let may_be_id = text.starts_with('@') || text.ends_with(|last: char| last.is_ascii_digit());
     if runs.is_empty() && may_be_id {
         runs = lookup::candidates(client, RunFilter::Id(name)).await?;
@@ -119,7 +126,8 @@ fn check_resumable(run: &StoredRun, args: &Resume) -> Result<()> {
     Ok(())
 }
 
-/// The access for the project that gets the run: the one of --project, or else the one that had it.
+/// Returns access to the project that receives the run: the one given with --project, or else the
+/// run's original project.
 async fn in_project_of(
     run: &StoredRun,
     global: &Global,
@@ -132,6 +140,7 @@ async fn in_project_of(
     if client.record::<Project>(&run.project).await.optional()?.is_some() {
         return Ok(Access { project: run.project.clone(), ..access.clone() });
     }
+
     if client.whoami().await?.are_roles_on {
         return Err(CliError::usage(format!(
             "`{}` belongs to project `{}`, which this cluster lacks: create it, or choose another one with --project",
@@ -142,7 +151,7 @@ async fn in_project_of(
     Ok(access.clone())
 }
 
-/// Gives a command the code with which it has run, as for a rerun.
+/// Restores the code that the command originally ran with, as a rerun does.
 async fn restore_code(
     global: &Global,
     access: &Access,
@@ -166,7 +175,8 @@ async fn restore_code(
     .await?;
     restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", output::cell(warning)));
 
-    // The command has run on the machine that submitted it. Other hosts have neither its folder nor its search paths.
+    // The command ran on the machine that submitted it. Other hosts have neither its folder nor its
+    // search paths.
     if !access.is_here() && !command.shell.is_empty() {
         command.shell.clear();
         if let Some(folder) = command.folder.as_ref().filter(|_| command.source.is_none()) {

@@ -1,4 +1,4 @@
-//! `cluster team`: users, projects and quotas from a file.
+//! `cluster team`: applies and exports a file that declares users, projects and quotas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use crate::output;
 /// `cluster team …`.
 #[derive(Debug, Subcommand)]
 pub enum TeamCommand {
-    /// Make the users and projects of a file what it says, and print each change.
+    /// Update the users and projects to match a file, and print each change.
     Apply {
         /// A TOML file, as `cluster team export` prints it.
         file: PathBuf,
@@ -37,7 +37,7 @@ pub enum TeamCommand {
         #[arg(long)]
         prune: bool,
     },
-    /// Print the users and projects as such a file.
+    /// Print the users and projects as a file for `cluster team apply`.
     Export,
 }
 
@@ -53,7 +53,8 @@ struct Team {
 struct ProjectEntry {
     #[serde(skip_serializing_if = "String::is_empty")]
     description: String,
-    /// It keeps its other buckets: members can create some.
+    /// Buckets to assign to the project. Unlisted buckets are kept, because members can create
+    /// their own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     buckets: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -73,15 +74,16 @@ struct UserEntry {
     administrator: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     title: String,
-    /// Absent: the user keeps the one from its first sign-in.
+    /// The OpenID Connect subject. If `None`, the user keeps the one from their first sign-in.
     #[serde(skip_serializing_if = "Option::is_none")]
     subject: Option<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "roles")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "deserialize_roles")]
     roles: BTreeMap<String, Role>,
 }
 
-/// Serde's own error would offer `administrator`, which is no role in a project.
-fn roles<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Role>, D::Error> {
+/// Deserializes project roles. Serde's own error would suggest `administrator`, which is not a
+/// project role.
+fn deserialize_roles<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Role>, D::Error> {
     let all = BTreeMap::<String, String>::deserialize(from)?.into_iter();
     all.map(|(project, role)| Ok((project, role.parse::<Role>().map_err(D::Error::custom)?)))
         .collect()
@@ -118,11 +120,11 @@ impl UserEntry {
     }
 }
 
-/// What the cluster has.
+/// The users, projects and buckets that the cluster currently has.
 struct Found {
     projects: BTreeMap<Name, RecordOf<Project>>,
     users: BTreeMap<Name, RecordOf<User>>,
-    /// With their projects.
+    /// The project that owns each bucket, by bucket name.
     buckets: BTreeMap<String, String>,
 }
 
@@ -137,7 +139,8 @@ impl Found {
         })
     }
 
-    /// The kinds and names of what a file lacks. A project can go only after the roles in it.
+    /// Returns the kind and name of each user and project that the file lacks. Users come first,
+    /// because a project can be removed only once nobody has a role in it.
     fn beyond(&self, team: &Team) -> Vec<(&'static str, &Name)> {
         let users = self.users.keys().filter(|name| !team.users.contains_key(*name));
         let is_extra =
@@ -150,7 +153,7 @@ impl Found {
     }
 }
 
-/// A change, and how it is shown.
+/// One planned change, with the fields that describe it to the user.
 #[derive(Serialize)]
 struct Change {
     action: &'static str,
@@ -169,7 +172,7 @@ enum Step {
     Remove,
 }
 
-/// The values of an entry by their paths, such as `quota.gpus`.
+/// Collects the leaf values of `value` under dotted paths, such as `quota.gpus`.
 fn flatten(path: &str, value: Value, into: &mut BTreeMap<String, String>) {
     match value {
         Value::Object(fields) => {
@@ -186,16 +189,19 @@ fn flatten(path: &str, value: Value, into: &mut BTreeMap<String, String>) {
     }
 }
 
-/// The change from one entry to another, if there is any. `former`: with its revision.
+/// Returns the change from `previous` (an entry and its revision) to `desired`, or `None` if they
+/// are equal.
 fn compare<T: Serialize>(
-    (kind, name): (&'static str, &Name),
+    kind: &'static str,
+    name: &Name,
     former: Option<(T, u64)>,
     wanted: T,
     step: impl FnOnce(Expected) -> Step,
 ) -> Option<Change> {
     let (mut old, mut new) = (BTreeMap::new(), BTreeMap::new());
-    flatten("", json!(former.as_ref().map(|it| &it.0)), &mut old);
+    flatten("", json!(former.as_ref().map(|(entry, _)| entry)), &mut old);
     flatten("", json!(wanted), &mut new);
+
     let detail = |path: &String| match (old.get(path), new.get(path)) {
         (None, Some(new)) => Some(format!("{path} = {new}")),
         (Some(old), None) => Some(format!("no {path} (was {old})")),
@@ -204,6 +210,7 @@ fn compare<T: Serialize>(
     };
     let paths = BTreeSet::from_iter(old.keys().chain(new.keys()));
     let details = Vec::from_iter(paths.into_iter().filter_map(detail));
+
     let (action, expected) = match former {
         None => ("add", Expected::Absent),
         Some(_) if details.is_empty() => return None,
@@ -212,16 +219,17 @@ fn compare<T: Serialize>(
     Some(Change { action, kind, name: name.to_string(), details, step: step(expected) })
 }
 
-/// The changes, in an order in which the cluster accepts them.
+/// Returns the changes in an order that the cluster accepts.
 fn plan(team: &Team, found: &Found, prune: bool) -> Vec<Change> {
     let mut changes = Vec::new();
     for (name, entry) in &team.projects {
         let former = found.projects.get(name).map(|it| (ProjectEntry::of(&it.spec), it.revision));
         let step = |expected| Step::Project(name.clone(), Box::new(entry.spec()), expected);
-        let change = compare((Project::NAME, name), former, ProjectEntry::of(&entry.spec()), step);
+        let change = compare(Project::NAME, name, former, ProjectEntry::of(&entry.spec()), step);
         // The default project exists without a record.
         changes
             .extend(change.filter(|it| name.as_str() != DEFAULT_PROJECT || !it.details.is_empty()));
+
         for bucket in &entry.buckets {
             let (action, was) = match found.buckets.get(bucket) {
                 Some(owner) if owner == name.as_str() => continue,
@@ -239,7 +247,8 @@ fn plan(team: &Team, found: &Found, prune: bool) -> Vec<Change> {
             });
         }
     }
-    // The last administrator can step down only after the next one is there.
+
+    // Apply administrators first: the last one can step down only once there is another.
     let mut users = Vec::from_iter(&team.users);
     users.sort_by_key(|(_, entry)| !entry.administrator);
     for (name, entry) in users {
@@ -249,10 +258,11 @@ fn plan(team: &Team, found: &Found, prune: bool) -> Vec<Change> {
             entry.spec(record.map(|it| &it.spec)),
         );
         let wanted = UserEntry::of(&spec);
-        changes.extend(compare((User::NAME, name), former, wanted, |it| {
-            Step::User(name.clone(), spec, it)
+        changes.extend(compare(User::NAME, name, former, wanted, |expected| {
+            Step::User(name.clone(), spec, expected)
         }));
     }
+
     for (kind, name) in found.beyond(team).into_iter().filter(|_| prune) {
         let (name, details) = (name.to_string(), Vec::new());
         changes.push(Change { action: "remove", kind, name, details, step: Step::Remove });
@@ -260,11 +270,12 @@ fn plan(team: &Team, found: &Found, prune: bool) -> Vec<Change> {
     changes
 }
 
-/// Finds the mistakes of a file before anything is changed.
+/// Validates the file before anything is changed.
 fn check(team: &Team, found: &Found, prune: bool, store: &str) -> Result<(), String> {
     if prune && team.users.is_empty() && team.projects.is_empty() {
         return Err("it has no users and no projects, so --prune would remove all".into());
     }
+
     let mut owners = BTreeMap::new();
     for (name, entry) in &team.projects {
         entry.spec().check(store).map_err(|why| format!("projects.{name}: {why}"))?;
@@ -281,6 +292,7 @@ fn check(team: &Team, found: &Found, prune: bool, store: &str) -> Result<(), Str
             }
         }
     }
+
     let kept = found.projects.keys().filter(|_| !prune);
     let projects =
         Vec::from_iter(team.projects.keys().chain(kept).map(Name::as_str).chain([DEFAULT_PROJECT]));
@@ -322,6 +334,7 @@ async fn apply(global: &Global, file: &Path, dry_run: bool, prune: bool) -> Resu
     let client = whole(global).await?;
     let (found, rights) = (Found::read(&client).await?, client.whoami().await?);
     check(&team, &found, prune, &rights.store_uri).or_usage(&origin)?;
+
     let own = team.users.iter().find(|(name, _)| name.as_str() == rights.caller.user);
     let stays = own.map_or(!prune, |(_, entry)| entry.administrator);
     if rights.is_administrator && matches!(rights.caller.proof, Proof::Key(_)) && !stays {
@@ -330,6 +343,7 @@ async fn apply(global: &Global, file: &Path, dry_run: bool, prune: bool) -> Resu
         return Err(CliError::usage(text)
             .with_hint("let another administrator apply it, or use the cluster's token"));
     }
+
     warn_of_partial_view(rights.is_administrator || !dry_run);
     let changes = plan(&team, &found, prune);
     for change in &changes {
@@ -342,6 +356,7 @@ async fn apply(global: &Global, file: &Path, dry_run: bool, prune: bool) -> Resu
         let text = format!("{action} {kind} `{name}`{colon}{}", details.join(", "));
         output::result(global, change, &output::cell(&text));
     }
+
     if !global.json {
         let done = if dry_run { "would make" } else { "made" };
         output::line(&format!("{done} {}", output::count(changes.len(), "change")));
@@ -362,18 +377,20 @@ async fn export(global: &Global) -> Result<()> {
     let client = whole(global).await?;
     let (found, mut team) = (Found::read(&client).await?, Team::default());
     warn_of_partial_view(client.whoami().await?.is_administrator);
+
     team.users.extend(found.users.into_iter().map(|(name, it)| (name, UserEntry::of(&it.spec))));
     team.projects
         .extend(found.projects.into_iter().map(|(name, it)| (name, ProjectEntry::of(&it.spec))));
     for (bucket, project) in found.buckets {
         team.projects.entry(project.parse()?).or_default().buckets.push(bucket);
     }
+
     let text = toml::to_string(&team).or_internal("cannot write the file")?;
     output::result(global, &team, text.trim_end());
     Ok(())
 }
 
-/// Runs a command.
+/// Runs a `cluster team` subcommand.
 pub async fn execute(global: &Global, command: TeamCommand) -> Result<()> {
     match command {
         TeamCommand::Apply { file, dry_run, prune } => apply(global, &file, dry_run, prune).await,

@@ -1,4 +1,4 @@
-//! `cluster key`: the keys with which users and programs call the cluster.
+//! `cluster key`: manages the API keys with which users and programs authenticate.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// How long a key holds by default.
+/// How long a key is valid by default.
 const LIFE: Span = Span::seconds(90 * 86_400);
 
 /// `cluster key …`.
@@ -25,36 +25,37 @@ const LIFE: Span = Span::seconds(90 * 86_400);
 pub enum KeyCommand {
     /// Create a key and print it. It cannot be shown again.
     Create(Create),
-    /// List your keys; for an administrator, those of all users.
+    /// List your keys, or all users' keys if you are an administrator.
     List,
     /// Revoke a key at once.
     Revoke {
-        /// Its id, as shown by `cluster key list`. A key begins with its id.
+        /// The key's id, as shown by `cluster key list`. A key begins with its id.
         id: String,
     },
 }
 
-/// `cluster key create`.
+/// Arguments of `cluster key create`.
 #[derive(Debug, Args)]
 pub struct Create {
-    /// What it is for, such as `laptop`.
+    /// A label for the key, such as `laptop`.
     #[arg(default_value = "key")]
     label: Name,
-    /// The user whose roles it has [default: you].
+    /// The user whose roles the key has [default: you].
     #[arg(long, value_name = "NAME")]
     user: Option<Name>,
-    /// It expires after this time, such as 12h, or `never` [default: 90d, or with the key that you use].
+    /// The key's lifetime, such as 12h, or `never` [default: 90d, or until your current key
+    /// expires].
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
-    /// It can only call this endpoint.
+    /// Restrict the key to calling this endpoint.
     #[arg(long, value_name = "NAME")]
     endpoint: Option<Name>,
-    /// Most requests per second at the HTTP port of each coordinator.
+    /// The maximum requests per second at each coordinator's HTTP port.
     #[arg(long, value_name = "NUMBER")]
     rate: Option<NonZeroU32>,
 }
 
-/// "expires in 89 d 23 h".
+/// Formats an expiry time, such as "expires in 89 d 23 h".
 pub fn expiry(expires_ms: Option<u64>) -> String {
     match expires_ms.map(|time| (time, time.saturating_sub(output::now_ms()))) {
         None => "never expires".to_owned(),
@@ -71,13 +72,13 @@ fn document(key: &RecordOf<Key>) -> Value {
     })
 }
 
-/// Runs a command.
+/// Runs a `cluster key` subcommand.
 pub async fn execute(global: &Global, command: KeyCommand) -> Result<()> {
     let client = whole(global).await?;
     match command {
         KeyCommand::Create(args) => create(global, &client, args).await,
         KeyCommand::Revoke { id } => {
-            // The secret of a whole key must not reach messages and the audit log.
+            // If the user passed a whole key, keep its secret out of messages and the audit log.
             let id = id.split(['.', '_']).next().unwrap_or_default();
             remove::<Key>(global, &client, id, "revoked").await
         }
@@ -118,6 +119,7 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
             Some(after(LIFE).min(last.unwrap_or(u64::MAX)))
         }
     };
+
     let user = args.user.map(String::from).unwrap_or_default();
     let chosen = global.project.as_ref().map_or("", Name::as_str);
     let found = match &args.endpoint {
@@ -128,15 +130,18 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
     };
     let is_missing = matches!(found, Some(Err(ClientError::NotFound(_))));
     let is_chosen = matches!(&found, Some(Ok(it)) if it.project() == chosen);
-    // Otherwise it is for the first project that deploys an endpoint of this name.
+    // Without a project, the key is for the first project that deploys an endpoint of this name.
     let project = global.project.as_ref().filter(|_| is_missing || is_chosen).map(Name::to_string);
+
     let (endpoint, rate) = (args.endpoint, args.rate.map(NonZeroU32::get));
     let spec = KeySpec { user, expires_ms, endpoint, rate, project };
     let (key, text) = client.create_key(args.label, &spec).await?;
+
     let mut document = document(&key);
     document["key"] = text.reveal().into();
     output::keep_private();
     output::result(global, &document, text.reveal());
+
     if !global.json {
         let (user, expiry) = (&key.spec.user, expiry(expires_ms));
         eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");

@@ -18,7 +18,7 @@ use crate::args::{BudgetFlags, CleanupFlags, Global, QuotaFlags};
 use crate::error::{CliError, Result};
 use crate::{output, waiting};
 
-/// How often it looks whether a project is gone.
+/// How often to check whether a project has been removed.
 const POLL: Duration = Duration::from_millis(50);
 
 /// `cluster project …`.
@@ -26,32 +26,33 @@ const POLL: Duration = Duration::from_millis(50);
 pub enum ProjectCommand {
     /// Add a project. `cluster user set NAME --role PROJECT=member` then lets a user work in it.
     Add(Box<Settings>),
-    /// Change a project, also the one that is named `default`.
+    /// Change a project, including the `default` project.
     Set(Box<Settings>),
     /// List your projects.
     List,
-    /// Remove a project that has no records and users any more. Its files are set aside for administrators.
+    /// Remove a project that has no records or users left. Its files are set aside for
+    /// administrators.
     Remove {
         /// The project's name.
         name: String,
     },
 }
 
-/// A project, and what changes.
+/// Arguments of `cluster project add` and `cluster project set`.
 #[derive(Debug, Args)]
 pub struct Settings {
     /// The project's name.
     name: Name,
-    /// What it is for.
+    /// A description of the project.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// Give it this bucket, which may have belonged to another project. May be repeated.
+    /// Assign this bucket to the project, even if another project owns it. May be repeated.
     #[arg(long, value_name = "NAME")]
     bucket: Vec<String>,
-    /// Let its jobs name the files below this folder of the hosts while roles are on. May be repeated.
+    /// Let the project's jobs use files under this host folder while roles are on. May be repeated.
     #[arg(long, value_name = "PATH")]
     folder: Vec<PathBuf>,
-    /// Take such a folder away. May be repeated.
+    /// Remove a folder that was added with --folder. May be repeated.
     #[arg(long, value_name = "PATH")]
     remove_folder: Vec<PathBuf>,
     #[command(flatten)]
@@ -65,12 +66,14 @@ pub struct Settings {
 impl Settings {
     fn change(&self, spec: &mut ProjectSpec) -> Result<()> {
         self.description.iter().for_each(|text| spec.description.clone_from(text));
+
         if let Some(other) = self.remove_folder.iter().find(|it| !spec.folders.contains(it)) {
             let text = format!("project `{}` has no folder `{}`", self.name, other.display());
             return Err(CliError::usage(text).with_hint("`cluster project list` shows its folders"));
         }
         spec.folders.retain(|it| !self.remove_folder.contains(it) && !self.folder.contains(it));
         spec.folders.extend(self.folder.iter().cloned());
+
         self.quota.apply(&mut spec.queue);
         self.spending.apply(&mut spec.budget);
         self.cleanup.apply(&mut spec.cleanup);
@@ -92,7 +95,7 @@ impl Settings {
     }
 }
 
-/// Gives a bucket to a project, also if another one has it.
+/// Assigns a bucket to a project, even if another project owns it.
 pub(super) async fn take_bucket(
     client: &ClusterClient,
     project: &Name,
@@ -107,6 +110,7 @@ pub(super) async fn take_bucket(
         Err(ClientError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
+
     client.in_project(project.as_str()).applied::<Bucket>(team::claim(bucket)).await?;
     Ok(())
 }
@@ -122,7 +126,7 @@ fn document(name: &str, spec: &ProjectSpec, buckets: &[RecordOf<Bucket>]) -> Val
     document
 }
 
-/// Runs a command.
+/// Runs a `cluster project` subcommand.
 pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
     let client = whole(global).await?;
     let (project, args, done) = match command {
@@ -144,6 +148,7 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
         }
     };
     args.take_buckets(&client).await?;
+
     let document = document(&project.id, &project.spec, &client.all::<Bucket>().await?);
     output::result(global, &document, &format!("{done} project `{}`", project.id));
     if args.quota.guarantee() && !global.json {
@@ -152,7 +157,7 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the leader has set its files aside, and the name is free.
+/// Waits until the leader has set the project's files aside and its name is free.
 async fn wait_for_removal(client: &ClusterClient, id: &str) -> Result<()> {
     loop {
         match client.record::<Project>(id).await {
@@ -187,11 +192,13 @@ async fn remove(global: &Global, client: &ClusterClient, name: &str) -> Result<(
     Ok(())
 }
 
-/// A guarantee holds only against projects that have a quota, or against work that can be preempted.
+/// Warns about projects without a quota. A resource guarantee holds only against projects that have
+/// one, or against preemptible work.
 fn warn_of_unlimited(projects: Vec<RecordOf<Project>>) {
     let mut quotas = BTreeMap::from_iter(projects.into_iter().map(|it| (it.id, it.spec.queue)));
     quotas.entry(DEFAULT_PROJECT.to_owned()).or_default();
     quotas.retain(|_, quota| quota.cpus.or(quota.gpus).is_none());
+
     if let Some(first) = quotas.keys().next() {
         let others = match quotas.len() - 1 {
             0 => "has".to_owned(),
@@ -210,10 +217,12 @@ async fn list(global: &Global, client: &ClusterClient) -> Result<()> {
     if client.whoami().await?.has(api::caller::Role::Viewer, DEFAULT_PROJECT) {
         projects.entry(DEFAULT_PROJECT.to_owned()).or_default();
     }
+
     if global.json {
         projects.iter().for_each(|(name, spec)| output::json(&document(name, spec, &buckets)));
         return Ok(());
     }
+
     let row = |(name, spec): (&String, &ProjectSpec)| {
         let folders = Vec::from_iter(spec.folders.iter().map(|it| it.to_string_lossy())).join(", ");
         let buckets = buckets_of(name, &buckets).join(", ");

@@ -18,34 +18,34 @@ use crate::output;
 /// `cluster user …`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Add a user. `cluster key create --user NAME` then makes its first key.
+    /// Add a user. `cluster key create --user NAME` then creates their first key.
     Add(Settings),
     /// Change the roles of a user.
     Set(Settings),
     /// List the users.
     List,
-    /// Remove a user with its keys and sessions. What it has created stays.
+    /// Remove a user with their keys and sessions. Everything they created is kept.
     Remove {
         /// The user's name.
         name: String,
     },
 }
 
-/// A user, and what changes.
+/// Arguments of `cluster user add` and `cluster user set`.
 #[derive(Debug, Args)]
 pub struct Settings {
     /// The user's name.
     name: Name,
-    /// Whether it may do everything, in all projects.
+    /// Whether the user may do everything, in all projects.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     administrator: Option<bool>,
-    /// Its role in a project: viewer, member, approver or none. May be repeated.
+    /// The user's role in a project: viewer, member, approver or none. May be repeated.
     #[arg(long, value_name = "PROJECT=ROLE", value_parser = role)]
     role: Vec<(Name, Option<Role>)>,
-    /// Its full name or its e-mail address.
+    /// The user's full name or e-mail address.
     #[arg(long, value_name = "TEXT")]
     title: Option<String>,
-    /// Who it is for OpenID Connect: the issuer, a space and the subject.
+    /// The user's OpenID Connect identity: the issuer, a space and the subject.
     #[arg(long, value_name = "TEXT")]
     subject: Option<String>,
 }
@@ -63,7 +63,7 @@ impl Settings {
         for (project, role) in &self.role {
             match role {
                 Some(role) => drop(spec.roles.insert(project.to_string(), *role)),
-                // After a typo, the user would keep the role that was meant.
+                // Fail, or a misspelt project would silently leave the role in place.
                 None if spec.roles.remove(project.as_str()).is_none() => {
                     let (name, roles) = (&self.name, spec.summary());
                     return Err(CliError::usage(format!(
@@ -73,6 +73,7 @@ impl Settings {
                 None => {}
             }
         }
+
         self.title.iter().for_each(|title| spec.title.clone_from(title));
         self.subject.iter().for_each(|subject| spec.subject.clone_from(subject));
         Ok(())
@@ -87,7 +88,7 @@ fn document(user: &RecordOf<User>) -> Value {
     })
 }
 
-/// Runs a command.
+/// Runs a `cluster user` subcommand.
 pub async fn execute(global: &Global, command: UserCommand) -> Result<()> {
     let client = whole(global).await?;
     let user = match command {
@@ -120,6 +121,7 @@ pub async fn execute(global: &Global, command: UserCommand) -> Result<()> {
             return Ok(());
         }
     };
+
     output::result(
         global,
         &document(&user),

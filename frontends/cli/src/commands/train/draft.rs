@@ -1,4 +1,5 @@
-//! The short run before a training, which checks the table and drafts its flow. It leaves no record.
+//! The short run before a training, which checks the table and drafts a flow (the data preparation
+//! steps). Its record is deleted afterwards, unless it crashed.
 
 use std::time::{Duration, Instant};
 
@@ -17,33 +18,34 @@ use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
 use crate::{follow, output};
 
-/// The last line says it all: the job has refused the table, or the worker has not found it. A crash of the job has
-/// another code (`automl/__main__.py`).
+/// The exit code when the job rejects the table or the worker cannot find it. The last line of
+/// output is then the complete error. A crash has a different code (`automl/__main__.py`).
 const EXIT_REFUSED: i32 = 1;
 const FILE_BYTES_MAX: u64 = 32 << 20;
-/// The start and the end of a command take no longer, unless it waits for a slot or installs packages.
+/// The longest that a command takes to start and exit, unless it waits for a slot or installs
+/// packages.
 const START_MAX: Duration = Duration::from_secs(2);
 
-/// What the run has found.
+/// The results of the draft run.
 pub(super) struct Draft {
     /// The text of flow.toml.
     pub(super) flow: String,
-    /// The start of the report.
+    /// The part of the report that is known before training.
     pub(super) report: Value,
-    /// The time that the program needs for the table before it can train.
+    /// The time that the job needs to load the table before it can train.
     pub(super) reading: Duration,
-    /// The time in the queue and for installing packages.
+    /// The time spent queueing and installing packages.
     pub(super) waited: Duration,
 }
 
-/// A text file that a command has saved.
+/// Reads a text file that a command saved.
 pub(super) async fn text_in(store: &Store, tree: &Tree, name: &str) -> Result<String> {
     let file = tree.files().find(|(path, _)| *path == name);
     let (_, file) = file.ok_or_else(|| CliError::internal(format!("the job wrote no `{name}`")))?;
     Ok(String::from_utf8_lossy(&store.get_bounded(&file.key, FILE_BYTES_MAX).await?).into_owned())
 }
 
-/// Its report.
+/// Reads the JSON report that a command saved.
 pub(super) async fn report_in(store: &Store, tree: &Tree) -> Result<Value> {
     let report = serde_json::from_str(&text_in(store, tree, REPORT_FILE).await?);
     report.map(Value::Object).or_internal(format!("cannot read the job's `{REPORT_FILE}`"))
@@ -58,6 +60,7 @@ pub(super) async fn run(
 ) -> Result<Draft> {
     let (begun, id) = (Instant::now(), client.submit(command).await?.id);
     let (at, bar) = (format!("@{id}"), ProgressBar::hidden());
+
     let mut ending = std::pin::pin!(end(client, id.as_str()));
     let status = tokio::select! {
         status = &mut ending => status?,
@@ -67,6 +70,7 @@ pub(super) async fn run(
             signals.or_exit(ending).await?
         }
     };
+
     let drafted = match (status.phase, status.first_cause.as_ref().map(|it| &it.cause)) {
         (Phase::Succeeded, _) => {
             let tree = Tree::of_saved(store, &id).await?.folder(SAVED_OUTPUT);
@@ -82,7 +86,7 @@ pub(super) async fn run(
         (_, Some(ExitCause::Code { code: EXIT_REFUSED, message, .. })) => {
             Err(CliError::usage(output::cell(message)))
         }
-        // The record stays, for its log.
+        // Keep the record, so that the user can read its log.
         _ => {
             let text =
                 format!("checking the table {}", follow::sentence(status.phase, &status.reason));
@@ -90,6 +94,7 @@ pub(super) async fn run(
                 .with_hint(format!("`cluster logs {at}` shows its output")));
         }
     };
+
     client.delete(KIND_COMMAND, &at).await?;
     drafted
 }

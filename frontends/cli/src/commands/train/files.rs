@@ -1,11 +1,13 @@
-//! The folder that `cluster train` writes: its name, the text of its pipeline, and the protection of what users have edited.
+//! The output folder of `cluster train`: chooses its name, generates its pipeline.toml, and avoids
+//! overwriting files that the user has edited.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::{ExitClass, Name};
-use python::automl::{FLOW_FILE, NOT_DEPLOYED, SECONDS_DEFAULT, Training};
+use python::automl::{FLOW_FILE, Training};
+use requests::training::{TrainingPipeline, limit};
 use sha2::{Digest, Sha256};
 
 use crate::commands::pipeline::literal;
@@ -14,34 +16,32 @@ use crate::output;
 
 pub(super) const PIPELINE_FILE: &str = "pipeline.toml";
 pub(super) const PAGE_FILE: &str = "report.html";
-/// The names of all steps that a written pipeline can have.
-pub(super) const STEPS: [&str; 6] = ["train", "register", "good", "refuse", "deploy", "monitor"];
 /// The checksums of the files as they were written. Only files that still have them are replaced.
 const CHECKSUMS_FILE: &str = ".written.json";
-/// Runs, steps and monitors add to the name.
+/// Leaves space for the suffixes that runs, steps and monitors add to the name.
 const NAME_CHARS_MAX: usize = 40;
 
-/// `sales-2024` for `Sales (2024).csv.gz`.
+/// Derives a model name from a file name: `Sales (2024).csv.gz` becomes `sales-2024`.
 pub(super) fn name_after(file: &str) -> String {
     let file = file.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_lowercase();
     let packed = [".gz", ".zst", ".bz2", ".xz", ".zip"].iter().find_map(|it| file.strip_suffix(it));
     let file = packed.unwrap_or(&file);
     let stem = file.rsplit_once('.').map_or(file, |(stem, _)| stem);
-    let words = stem.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let words = stem.split(|c: char| !c.is_ascii_alphanumeric()).filter(|part| !part.is_empty());
     let name = format!("{:.NAME_CHARS_MAX$}", Vec::from_iter(words).join("-"));
     if name.is_empty() { "model".into() } else { name.trim_end_matches('-').into() }
 }
 
-/// A word for a shell, which cannot change the terminal.
+/// Quotes `text` as one shell word that is safe to print to a terminal.
 pub(super) fn word(text: &str) -> String {
     output::cell(&shlex::try_quote(text).unwrap_or_default())
 }
 
-/// The folder with the files.
+/// The folder that receives the generated files.
 pub(super) struct Folder {
-    /// As it is shown.
+    /// The path as shown to the user.
     pub(super) path: PathBuf,
-    /// Absolute, and without links.
+    /// The absolute path, with symbolic links resolved.
     real: PathBuf,
 }
 
@@ -52,14 +52,16 @@ impl Folder {
         Ok(Self { path, real })
     }
 
-    /// Whether it cannot be a folder, or its files would become a part of one of these tables.
+    /// Returns whether the path is an existing file, or lies inside one of the input tables'
+    /// folders.
     pub(super) fn is_taken<'a>(&self, mut tables: impl Iterator<Item = &'a String>) -> bool {
         let real = |uri: &str| Path::new(uri.strip_prefix("file://")?).canonicalize().ok();
         self.real.is_file()
             || tables.any(|uri| real(uri).is_some_and(|it| self.real.starts_with(it)))
     }
 
-    /// How a file in it names an address: by a relative path if that is near, so that both can be moved together.
+    /// Returns `uri` as a generated file should refer to it. A nearby local path becomes relative,
+    /// so that the folder and the data can be moved together.
     pub(super) fn reference(&self, uri: &str) -> String {
         let Some(path) = uri.strip_prefix("file://").map(Path::new) else { return uri.to_owned() };
         let beside = || Some(Path::new("..").join(path.strip_prefix(self.real.parent()?).ok()?));
@@ -71,7 +73,7 @@ impl Folder {
         self.path.join(name)
     }
 
-    /// The command that runs its pipeline.
+    /// Returns the command that runs the folder's pipeline.
     pub(super) fn command(&self) -> String {
         format!("cluster pipeline run {}", word(&self.file(PIPELINE_FILE).to_string_lossy()))
     }
@@ -81,25 +83,26 @@ impl Folder {
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
-    /// Whether an earlier training has written to it.
+    /// Returns whether an earlier training wrote a pipeline to this folder.
     pub(super) fn has_pipeline(&self) -> bool {
         self.checksums().contains_key(PIPELINE_FILE)
     }
 
-    /// Whether its pipeline deploys the model.
+    /// Returns whether the folder's existing pipeline deploys the model.
     pub(super) fn deploys(&self) -> bool {
         let text = fs::read_to_string(self.file(PIPELINE_FILE)).unwrap_or_default();
         let pipeline = text.parse::<toml::Table>().unwrap_or_default();
         pipeline.get("steps").and_then(|steps| steps.get("deploy")).is_some()
     }
 
-    /// Returns an error if a file exists, and is not as this command has written it.
+    /// Fails if the file exists and differs from what `cluster train` last wrote.
     pub(super) fn check(&self, name: &str) -> Result<()> {
         let (path, written) = (self.file(name), self.checksums().remove(name));
         let found = fs::read(&path).ok().map(|bytes| checksum(&bytes));
         if path.symlink_metadata().is_err() || (found.is_some() && found == written) {
             return Ok(());
         }
+
         let (path, other) = (path.display(), "choose another --name, or delete the file");
         let (text, hint) = match written {
             Some(_) if name != PAGE_FILE => (
@@ -118,6 +121,7 @@ impl Folder {
         self.check(name)?;
         let (path, mut checksums) = (self.file(name), self.checksums());
         checksums.insert(name.to_owned(), checksum(text.as_bytes()));
+
         fs::create_dir_all(&self.path)
             .and_then(|()| fs::write(&path, text))
             .and_then(|()| {
@@ -131,30 +135,25 @@ fn checksum(bytes: &[u8]) -> String {
     api::hex(Sha256::digest(bytes))
 }
 
-/// What the pipeline does.
+/// The inputs from which pipeline.toml is generated.
 pub(super) struct Pipeline<'a> {
     pub(super) name: &'a Name,
     pub(super) folder: &'a Folder,
     pub(super) training: &'a Training,
-    /// The address of the user's own flow.
+    /// The URI of the user's own flow file, or `None` if the flow is generated.
     pub(super) flow: Option<&'a str>,
-    /// The copies of the flow's other tables.
+    /// The URIs of the uploaded copies of the flow's additional tables, by name.
     pub(super) tables: &'a BTreeMap<String, String>,
-    /// Whether `data` is the copy of a local table.
+    /// Whether the training data is an uploaded copy of a local table.
     pub(super) is_copy: bool,
     pub(super) secrets: &'a [String],
-    /// Where the files of its steps are, if the cluster does not choose that.
+    /// Where the steps write their files, or `None` to let the cluster choose.
     pub(super) outputs: Option<String>,
     pub(super) deploys: bool,
 }
 
-/// The limit of a training in seconds, if it has one.
-pub(super) fn limit(training: &Training) -> Option<u64> {
-    training.seconds.or(training.trials.is_none().then_some(SECONDS_DEFAULT))
-}
-
 impl Pipeline<'_> {
-    /// Users' texts are only in values, never in comments.
+    /// Renders pipeline.toml. Free-form user input goes only into TOML values, never into comments.
     pub(super) fn text(&self) -> String {
         let Self { name, folder, training, .. } = self;
         let mut text = format!(
@@ -167,6 +166,7 @@ impl Pipeline<'_> {
                 "# The store is encrypted, so the flow and the report of each run need a place.\noutputs = {uri}\n"
             );
         }
+
         text += "\n# A run, a schedule or a trigger can change these, as with `-p data=../new.csv`. Paths start at this folder.\n[parameters]\n";
         if let Some(uri) = &training.data {
             let data = toml::Value::from(folder.reference(uri));
@@ -175,50 +175,32 @@ impl Pipeline<'_> {
             }
             text += &format!("data = {data}  # it replaces the `uri` of the flow's source\n");
         }
-        text.extend(limit(training).map(|seconds| format!("seconds = {seconds}\n")));
-        text.extend(training.trials.map(|trials| format!("trials = {trials}\n")));
-        text.extend(self.deploys.then(|| format!("min_gain = {}\n", training.min_gain())));
-        text += "\n# Prepares the table with the flow, searches for the best models, and combines them.\n[steps.train.train]\n";
-        text.extend(self.keys().into_iter().map(|(key, value)| format!("{key} = {value}\n")));
-        text += &format!(
-            "\n[steps.register.register]\nmodel = \"{{steps.train.model}}\"\ngroup = \"{name}\"\n"
-        );
-        if self.deploys {
-            text += &format!(
-                "\n# `gain` is the share of the baseline's error that the model removes on the test: 1 is perfect, and 0 no better.\n\
-                 # To demand more, raise `min_gain`, or compare another metric, such as `test:auc`.\n\
-                 [steps.good]\nafter = \"register\"\ncondition = \"{{steps.train.metrics.gain}} >= {{parameters.min_gain}}\"\n\
-                 \n[steps.refuse]\nunless = \"good\"\nfail = \"{NOT_DEPLOYED}\"\n\
-                 \n[steps.deploy]\nif = \"good\"\n[steps.deploy.deploy]\nmodel = \"{{steps.register.model}}\"\nname = \"{name}\"\ncapture = 100\n"
-            );
-        }
-        if self.monitors() {
-            text += &format!(
-                "\n# Compares the requests with the table. With on-violation = \"{name}\", a drift starts this pipeline again.\n\
-                 [steps.monitor]\nafter = \"deploy\"\n[steps.monitor.monitor]\nendpoint = \"{name}\"\n\
-                 baseline = \"{{parameters.data}}\"\nevery = \"1h\"\n"
-            );
-        }
+
+        let builder = self.builder();
+        text += &builder.numeric_parameters_toml();
+        text += &builder.steps_toml(&self.keys());
         text
     }
 
-    /// A database cannot be a baseline, and the requests of a forecast always move on in time.
-    pub(super) fn monitors(&self) -> bool {
-        self.deploys && self.training.data.is_some() && self.training.horizon.is_none()
+    pub(super) fn builder(&self) -> TrainingPipeline<'_> {
+        TrainingPipeline { name: self.name, training: self.training, deploys: self.deploys }
     }
 
-    /// Those of the step `train`. The options for the draft are in the flow by now.
+    /// Returns the keys of the `train` step. Options that only affect the draft are omitted,
+    /// because the flow now includes them.
     fn keys(&self) -> Vec<(&'static str, toml::Value)> {
         let Self { folder, training, .. } = self;
-        let text = |text: &str| toml::Value::from(literal(text));
-        let given = |given: &Option<String>| given.as_deref().map(text);
-        let list = |all: &[String]| {
-            (!all.is_empty()).then(|| toml::Value::Array(all.iter().map(|it| text(it)).collect()))
+        let text = |value: &str| toml::Value::from(literal(value));
+        let given = |value: &Option<String>| value.as_deref().map(text);
+        let list = |items: &[String]| {
+            (!items.is_empty()).then(|| toml::Value::Array(items.iter().map(|item| text(item)).collect()))
         };
         let parameter = |name: &str| toml::Value::from(format!("{{parameters.{name}}}"));
+
         let flow = self.flow.map_or_else(|| FLOW_FILE.to_owned(), |uri| folder.reference(uri));
         let lacks_target = training.flow.as_ref().is_some_and(|flow| flow.target.is_none());
         let tables = self.tables.iter().map(|(name, uri)| (name.clone(), text(uri)));
+
         let all = [
             ("flow", Some(text(&flow))),
             ("target", given(&training.target).filter(|_| lacks_target)),

@@ -1,4 +1,4 @@
-//! The options that `cluster train` shares with the table `train` of a pipeline's step.
+//! The options shared by `cluster train` and a pipeline step's `train` table.
 
 use std::path::PathBuf;
 
@@ -10,41 +10,42 @@ use python::automl::{METRICS, PROBLEMS, Training};
 use crate::commands::{flow, table};
 use crate::error::{CliError, Result};
 
-/// What to predict, and how to search.
+/// Options that choose the target and control the model search.
 #[derive(Clone, Debug, Args)]
 #[group(skip)]
 pub struct Options {
     /// The column to predict.
     #[arg(long, value_name = "COLUMN")]
     pub target: Option<String>,
-    /// How long it may take, such as 90s or 1h [default: 5m; with --trials, no limit].
+    /// The time limit, such as 90s or 1h [default: 5m; with --trials, no limit].
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub time: Option<u64>,
-    /// Try at most so many models. Without --time, the same table always gives the same result.
+    /// Try at most this many models. Without --time, the same table always gives the same result.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub trials: Option<u32>,
-    /// What the target is [default: found from its values].
+    /// The problem type [default: inferred from the target's values].
     #[arg(long, value_parser = PROBLEMS)]
     pub problem: Option<String>,
-    /// What the search improves [default: auc for two classes, accuracy for more, r2 for a number].
+    /// The metric to optimise [default: auc for two classes, accuracy for more, r2 for regression].
     #[arg(long, value_parser = METRICS)]
     pub metric: Option<String>,
-    /// For the split and the search [default: 0].
+    /// The random seed for the split and the search [default: 0].
     #[arg(long, value_name = "N")]
     pub seed: Option<u32>,
-    /// Columns that the model must not use, with commas. May be repeated.
+    /// Comma-separated columns that the model must not use. May be repeated.
     #[arg(long, value_name = "COLUMNS")]
     pub ignore: Vec<String>,
-    /// Columns to use although they look like ids or leaks, with commas. May be repeated.
+    /// Comma-separated columns to use even though they look like ids or leaks. May be repeated.
     #[arg(long, value_name = "COLUMNS")]
     pub keep: Vec<String>,
-    /// For a flow that reads a database, its password: NAME takes its value from this shell, NAME=FILE from a file.
+    /// The password for a flow that reads a database: NAME reads it from this shell, NAME=FILE from
+    /// a file.
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
-    /// A table for the test. Then all other rows are used for training.
+    /// A separate test table. All other rows are then used for training.
     #[arg(long, value_name = "FILE", help_heading = "The test")]
     pub test: Option<String>,
-    /// The share of the rows that is kept apart for the test [default: 0.2].
+    /// The fraction of rows held out for testing [default: 0.2].
     #[arg(long, value_name = "FRACTION", help_heading = "The test")]
     pub test_fraction: Option<f64>,
     /// Test on the latest rows by this column.
@@ -53,36 +54,37 @@ pub struct Options {
     /// Keep rows with the same value in this column together, such as those of one customer.
     #[arg(long, value_name = "COLUMN", help_heading = "The test")]
     pub split_group: Option<String>,
-    /// Forecast the target for so many steps.
+    /// Forecast the target this many steps ahead.
     #[arg(long, value_name = "N", help_heading = "Forecasts", value_parser = clap::value_parser!(u32).range(1..))]
     pub horizon: Option<u32>,
-    /// The column with the times [default: the only column of dates].
+    /// The timestamp column [default: the only column of dates].
     #[arg(long, value_name = "COLUMN", help_heading = "Forecasts")]
     pub time_column: Option<String>,
-    /// The columns that tell series apart, with commas. May be repeated.
+    /// Comma-separated columns that identify a series. May be repeated.
     #[arg(long, value_name = "COLUMNS", help_heading = "Forecasts")]
     pub series: Vec<String>,
-    /// The time between two steps [default: found from the times].
+    /// The time between two steps [default: inferred from the timestamps].
     #[arg(long, value_name = "STEP", help_heading = "Forecasts")]
     pub frequency: Option<String>,
 }
 
-/// A plain number is seconds, so that a pipeline's parameter can stand for it.
+/// Parses a duration into seconds. A plain number is accepted, so that a pipeline parameter can
+/// supply it.
 fn seconds(text: &str) -> Result<u64, String> {
-    let span = || text.parse::<Span>().map(|it| it.0.as_secs()).map_err(|it| it.to_string());
+    let span = || text.parse::<Span>().map(|parsed| parsed.0.as_secs()).map_err(|error| error.to_string());
     match text.parse().or_else(|_| span())? {
         0 => Err("expected at least a second".into()),
         seconds => Ok(seconds),
     }
 }
 
-/// The absolute address of a path, whatever its first character is.
+/// Converts a path to an absolute URI, even if it begins like a placeholder.
 pub(super) fn address(name: &str, text: &str) -> Result<String> {
     Ok(JobSpec::of_channel(name, text)?.channel_uris().into_values().collect())
 }
 
 impl Options {
-    /// The training, still without its table and its flow.
+    /// Converts the options to a training that has no table or flow yet.
     pub(super) fn training(&self) -> Result<Training> {
         let own = self.clone();
         Ok(Training {
@@ -107,14 +109,14 @@ impl Options {
     }
 }
 
-/// The keys of a step.
+/// The keys of a pipeline step's `train` table.
 #[derive(Debug, Args)]
 struct Step {
     #[arg(long)]
     flow: Option<PathBuf>,
     #[arg(long)]
     data: Option<String>,
-    /// Other addresses for the flow's other tables, as `TABLE=URI`.
+    /// Replacement URIs for the flow's additional tables, as `TABLE=URI`.
     #[arg(long, requires = "flow")]
     tables: Vec<String>,
     #[arg(long)]
@@ -123,16 +125,18 @@ struct Step {
     options: Options,
 }
 
-/// The table `train` of a pipeline's step.
+/// Builds the command for a pipeline step's `train` table.
 pub fn step(origin: &str, keys: &toml::Table) -> Result<flow::Checked> {
     let Step { flow, data, tables, name, options } = table::options(origin, "train", keys, vec![])?;
     if flow.is_none() && (data.is_none() || options.target.is_none()) {
         return Err(CliError::usage("expected `data` and `target`, or flow = \"flow.toml\""));
     }
+
     let flow = flow.map(|file| flow::located(file, tables)).transpose()?;
     let data = data.map(|text| address("data", &text)).transpose()?;
     let training = Training { flow, data, ..options.training()? };
     let command = training.command(name).map_err(CliError::usage)?;
+
     let flow = training.flow.unwrap_or_default();
     let has_server = |keys: &python::flow::Keys| {
         keys.get("uri").and_then(|it| it.as_str()).is_some_and(python::flow::is_server)

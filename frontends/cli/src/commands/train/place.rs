@@ -1,4 +1,5 @@
-//! Where a training runs: which cluster, and how its workers get the tables.
+//! Decides which cluster runs `cluster train`, and uploads local tables so that its workers can
+//! read them.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
@@ -19,12 +20,13 @@ use crate::embedded::EmbeddedOptions;
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// The ports of `cluster up`: the coordinator's, and that for HTTP.
+/// The default ports of `cluster up`: the coordinator port and the HTTP port.
 const USUAL_PORTS: [u16; 2] = [7070, 7080];
-/// So much of a table is in memory while it is sent.
+/// How much of a table is held in memory at a time during an upload.
 const PIECE_BYTES: u64 = 8 << 20;
 
-/// The cluster to start, if none runs and nothing names one. `serves`: whether its address should be that of `cluster up`.
+/// Returns the options for an embedded cluster, or `None` if a cluster is already running or
+/// configured. With `serves_endpoint`, the default ports are used if they are free.
 pub(super) fn to_start(global: &Global, serves: bool) -> Result<Option<EmbeddedOptions>> {
     let dir = cluster_dir(global);
     let has_run = dir.join(CLIENT_FILE).exists();
@@ -37,24 +39,27 @@ pub(super) fn to_start(global: &Global, serves: bool) -> Result<Option<EmbeddedO
     if is_named || is_running(&dir) {
         return Ok(None);
     }
-    // With other settings than last time, it could have another store, or lack a majority.
+
+    // Reuse the previous settings. With different ones, the cluster could get another store or lack
+    // a Raft majority.
     let last = has_run.then(|| Access::read(&dir)).transpose()?;
     if last.as_ref().is_some_and(|it| !it.is_here()) {
         return Ok(None);
     }
     let Access { config: file, coordinators, .. } = last.unwrap_or_default();
     let config = file.as_deref().map_or_else(|| Ok(ClusterConfig::default()), read_config)?;
+
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     let port = if serves && USUAL_PORTS.iter().all(is_free) { USUAL_PORTS[0] } else { 0 };
     let args = Up { workers: 1, coordinators: coordinators.len().max(1) as u32, slots: 0, port };
-    Ok(Some(up::options(dir, (config, file), &args)))
+    Ok(Some(up::options(dir, config, file, &args)))
 }
 
-/// Copies tables of this machine to the user's files.
+/// Uploads local tables to the user's folder in the store.
 pub(super) struct Uploads<'a> {
     section: &'a StoreSection,
     folder: String,
-    /// The addresses of the files that were not there before.
+    /// The URIs of the uploaded files that did not exist before.
     new: Vec<String>,
 }
 
@@ -64,9 +69,11 @@ impl<'a> Uploads<'a> {
         Self { section, folder, new: Vec::new() }
     }
 
-    /// Returns the address of the copy. It depends on the content, so no earlier run loses its data.
+    /// Uploads a local table and returns the copy's URI. The URI includes a content digest, so an
+    /// earlier run's data is never overwritten.
     pub(super) async fn send(&mut self, uri: &str) -> Result<String> {
         let Some(path) = uri.strip_prefix("file://") else { return Ok(uri.to_owned()) };
+
         let digest = store::digest_content(uri.to_owned(), None, self.section.clone()).await?;
         let folder = format!("{}/{:.12}", self.folder, digest.digest);
         let (inputs, files) = Inputs::list(uri, None, self.section).await?;
@@ -75,9 +82,11 @@ impl<'a> Uploads<'a> {
             [(name, _)] if std::path::Path::new(path).is_file() => format!("{folder}/{name}"),
             _ => format!("{folder}/"),
         };
+
         let is_new = Buckets::of(self.section).objects(&folder).await?.is_empty();
         let (size, shown) = (output::bytes(digest.bytes), output::cell(&copy));
         eprintln!("sending {size} to {shown}, where the workers can read it");
+
         let (inputs, objects) = (Arc::new(inputs), Objects::of(self.section));
         for (name, file) in files {
             let (inputs, address) = (Arc::clone(&inputs), format!("{folder}/{name}"));
@@ -93,7 +102,8 @@ impl<'a> Uploads<'a> {
         Ok(copy)
     }
 
-    /// Deletes the new copies, after a table was refused. That error is the one to report.
+    /// Deletes the new copies after a table was rejected. Errors are ignored, because the rejection
+    /// is the one to report.
     pub(super) async fn discard(self) {
         let objects = Objects::of(self.section);
         for uri in &self.new {

@@ -1,4 +1,4 @@
-//! The job's report.json for people: in the terminal, and as a page.
+//! Presents the training job's report.json in the terminal and as an HTML page.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -11,18 +11,18 @@ use serde_json::{Value, json};
 
 use crate::output;
 
-/// The name of the pipeline's step that trains.
+/// The name of the pipeline's training step.
 pub(super) const STEP: &str = "train";
 const COLUMNS_SHOWN: usize = 10;
-/// With fewer, some kinds of models were not tried at all.
+/// With fewer trials than this, some model families are not tried at all.
 const TRIALS_MIN: u32 = 4;
 const CLASSES_SHOWN: usize = 6;
 const BAR_CHARS: f64 = 30.0;
-/// How often the progress is read.
 const POLL: Duration = Duration::from_secs(2);
-/// How often it is printed, if the score stays the same.
+/// How often progress is printed while the best score stays the same.
 const QUIET_MAX: Duration = Duration::from_secs(30);
 
+/// A table whose first row is the header.
 type Rows = Vec<Vec<String>>;
 
 fn list(value: &Value) -> &[Value] {
@@ -33,7 +33,7 @@ fn score(value: &Value) -> String {
     value.as_f64().map_or_else(|| "-".to_owned(), output::metric)
 }
 
-/// "predicts `churn`: 2 classes (no, yes)".
+/// Describes the target, such as "`churn`: 2 classes (no, yes)".
 pub(super) fn problem(report: &Value) -> String {
     let classes = list(&report["classes"]);
     let what = match report["problem"].as_str().unwrap_or_default() {
@@ -48,7 +48,7 @@ pub(super) fn problem(report: &Value) -> String {
     format!("`{}`: {what}", text(&report["target"]))
 }
 
-/// "4025 rows: 3200 for training, 800 for the test".
+/// Describes the split, such as "4025 rows: 3200 for training, 800 for the test".
 pub(super) fn rows(report: &Value) -> String {
     let rows = &report["rows"];
     let part = |(key, what): (&str, &str)| Some(format!("{} for {what}", rows[key].as_u64()?));
@@ -61,7 +61,8 @@ pub(super) fn warnings(report: &Value) -> Vec<String> {
     list(&report["warnings"]).iter().map(|it| text(&it["message"])).collect()
 }
 
-/// Takes the warnings about columns from the draft, which has seen them before the flow dropped or changed them.
+/// Takes the column warnings and notes from the draft run, which saw the columns before the flow
+/// dropped or changed them.
 pub(super) fn merge(report: &mut Value, draft: &Value) {
     for key in ["warnings", "notes"] {
         let is_general = |it: &&Value| it["column"].as_str().is_none_or(str::is_empty);
@@ -72,7 +73,8 @@ pub(super) fn merge(report: &mut Value, draft: &Value) {
     }
 }
 
-/// `most`: the trials that the user has allowed.
+/// Adds a warning to the report if the search ended after very few trials. `max_trials` is the
+/// user's limit.
 pub(super) fn warn_of_short_search(report: &mut Value, most: Option<u32>) {
     let wanted = u64::from(most.unwrap_or(TRIALS_MIN).min(TRIALS_MIN));
     let trials = report["trials"].as_u64().filter(|trials| *trials < wanted);
@@ -85,7 +87,7 @@ pub(super) fn warn_of_short_search(report: &mut Value, most: Option<u32>) {
     }
 }
 
-/// The sentences with which it begins.
+/// Returns the report's opening lines.
 fn summary(report: &Value) -> Vec<String> {
     let took = Duration::try_from_secs_f64(report["seconds"].as_f64().unwrap_or_default());
     let (trials, took) =
@@ -96,17 +98,19 @@ fn summary(report: &Value) -> Vec<String> {
     ]
 }
 
-/// With a header. The metric of the search comes first.
+/// Builds the table of scores, starting with the metric that the search optimised.
 fn scores(report: &Value) -> Rows {
     let (main, baseline) = (text(&report["metric"]), &report["baseline"]);
     let measured =
         ["test", "validation"].map(|key| report[key].as_object().filter(|it| !it.is_empty()));
     let others = measured.into_iter().flatten().take(1).flat_map(|all| all.keys());
     let names = std::iter::once(&main).chain(others.filter(|name| **name != main));
+
     let row = |name: &String| {
         let values = [&report["test"], &report["validation"], &baseline["test"]];
         std::iter::once(name.clone()).chain(values.map(|all| score(&all[name]))).collect()
     };
+
     let trivial = format!("baseline ({})", text(&baseline["name"]));
     let header = vec!["metric".into(), "test".into(), "validation".into(), trivial];
     std::iter::once(header).chain(names.map(row)).collect()
@@ -131,11 +135,13 @@ fn importances(report: &Value) -> Rows {
         let bar = "█".repeat((share(pair) / largest * BAR_CHARS).round() as usize);
         vec![output::clip(&text(&pair[0]), 40), format!("{:3.0} % {bar}", share(pair) * 100.0)]
     };
+
     let header = vec!["column".into(), "importance".into()];
     std::iter::once(header).chain(all.iter().take(COLUMNS_SHOWN).map(row)).collect()
 }
 
-/// Not every leak is found, so the user is asked, unless a warning does that.
+/// Returns a reminder to check for target leakage, because not every leak is detected. Returns
+/// `None` for forecasts, or if a warning already raises the point.
 fn question(report: &Value) -> Option<&'static str> {
     let is_asked = warnings(report).iter().any(|it| it.contains("almost perfect"));
     (!is_asked && report["problem"] != "forecast").then_some(
@@ -143,7 +149,7 @@ fn question(report: &Value) -> Option<&'static str> {
     )
 }
 
-/// Prints it.
+/// Prints the report to the terminal.
 pub(super) fn show(report: &Value) {
     let table = |mut rows: Rows| {
         let header = rows.remove(0);
@@ -152,6 +158,7 @@ pub(super) fn show(report: &Value) {
             output::table(&Vec::from_iter(header.iter().map(String::as_str)), rows, "");
         }
     };
+
     output::line("");
     summary(report).iter().for_each(|line| output::line(&output::cell(line)));
     table(scores(report));
@@ -159,6 +166,7 @@ pub(super) fn show(report: &Value) {
         let gap = if at == 0 { "\n" } else { "" };
         output::line(&format!("{gap}warning: {}", output::cell(warning)));
     }
+
     table(importances(report));
     if let Some(question) = question(report) {
         output::line(&format!("\n{question}"));
@@ -166,7 +174,7 @@ pub(super) fn show(report: &Value) {
     table(members(report));
 }
 
-/// The text of report.html. `pictures`: that of the model's pictures.json.
+/// Renders report.html. `charts_json` is the content of the model's pictures.json.
 pub(super) fn page(report: &Value, pictures: &str) -> String {
     let page = console::Report {
         title: text(&report["model"]),
@@ -182,31 +190,37 @@ pub(super) fn page(report: &Value, pictures: &str) -> String {
     page.html(pictures)
 }
 
-/// Prints above the bar how far the search of a run is.
+/// Prints the search's progress above the progress bar.
 pub(super) async fn tell_trials(
     client: &ClusterClient,
     bar: &ProgressBar,
     run: &str,
 ) -> Infallible {
-    let (mut said, mut since) = ((0, String::new()), Instant::now());
+    let mut printed_trials = 0;
+    let mut printed_best = String::new();
+    let mut printed_at = Instant::now();
+
     loop {
         tokio::time::sleep(POLL).await;
         let Some((trials, best)) = progress(client, run).await else { continue };
-        if trials > said.0 && (best != said.1 || since.elapsed() > QUIET_MAX) {
+        if trials > printed_trials && (best != printed_best || printed_at.elapsed() > QUIET_MAX) {
             let count = output::count(trials, "trial");
             bar.suspend(|| eprintln!("{STEP}: {count}, best {best}"));
-            (said, since) = ((trials, best), Instant::now());
+            printed_trials = trials;
+            printed_best = best;
+            printed_at = Instant::now();
         }
     }
 }
 
-/// The trials so far, and the best score with its name.
+/// Returns the number of trials so far, and the best score formatted with its metric name.
 async fn progress(client: &ClusterClient, run: &str) -> Option<(i64, String)> {
     let step = client.record::<PipelineRun>(run).await.ok()?.status.steps.remove(STEP)?;
     let record = step.record.filter(|_| step.state == StepState::Running)?;
     let (runs, metrics) = (vec![format!("@{}", record.id)], vec!["validation:*".to_owned()]);
     let found = client.metrics(&Selection { runs, metrics, ..Selection::default() }).await.ok()?;
-    // The other metrics come when the search has ended.
+
+    // There is only one curve during the search. The other metrics are logged when it ends.
     let [curve] = &found.first()?.curves[..] else { return None };
     let (last, name) = (curve.last?, output::cell(&curve.metric.replace(':', " ")));
     Some((last.step, format!("{name} {}", output::metric(last.value))))

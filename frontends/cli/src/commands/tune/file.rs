@@ -1,4 +1,4 @@
-//! Files with a table `[tune]`.
+//! Parses `[tune]` tables, and the job files that contain them.
 
 use std::path::Path;
 
@@ -11,22 +11,17 @@ use crate::commands::job_file::CHECKED_BYTES_MAX;
 use crate::commands::{job_file, run, table};
 use crate::error::{CliError, Context, Result};
 
-/// What `cluster submit` does with a file that has a table `[tune]`. `None` if it has none.
-pub fn of_file(args: &Submit) -> Result<Option<Tune>> {
-    // Mistakes in the file are reported where jobs are read.
-    let text = document::read_text(&args.job.path).unwrap_or_default();
-    if !text.parse::<toml::Table>().is_ok_and(|table| table.contains_key("tune")) {
-        return Ok(None);
-    }
+/// What `cluster submit` does with a file that has a table `[tune]`.
+pub fn of_file(args: &Submit) -> Result<Tune> {
     let mut tune = of_table("", toml::Table::new())?;
     (tune.files, tune.overrides) = (vec![args.job.path.clone()], args.job.overrides.clone());
     (tune.run.local, tune.run.detach) = (args.local, !args.follow && !args.local);
     tune.run.experiment = args.experiment.clone();
-    Ok(Some(tune))
+    Ok(tune)
 }
 
-/// The options in a table `[tune]`. Its key `command` is the program, and `job` names one or several files. `origin`:
-/// where the table is, for messages.
+/// Parses a `[tune]` table, in which `command` is the program and `job` names one or more job
+/// files. `origin` locates the table in error messages.
 pub fn of_table(origin: &str, mut table: toml::Table) -> Result<Tune> {
     let files = match table.remove("job") {
         Some(toml::Value::Array(files)) => files,
@@ -38,7 +33,7 @@ pub fn of_table(origin: &str, mut table: toml::Table) -> Result<Tune> {
     Ok(Tune { files, ..table::options(origin, "tune", &table, command)? })
 }
 
-/// The options of a file, and its job unless it runs a command.
+/// Reads a file's search options and its job. The job is `None` if the file runs a command.
 pub(super) async fn read(
     global: &Global,
     path: &Path,
@@ -49,9 +44,11 @@ pub(super) async fn read(
         return Err(CliError::usage(format!("{origin} is not a job file: expected NAME.toml"))
             .with_hint("a command follows `--`, as in: -- python3 train.py --lr {lr}"));
     }
+
     let file = document::read_text(path).and_then(|text| document::parse(&text, &name));
     let mut file: toml::Table = file.map_err(JobError::from)?;
     api::job::apply(&mut file, overrides)?;
+
     let wrong = |problem: String| CliError::usage(format!("{origin}: {problem}"));
     let mut keys = toml::Table::new();
     for section in ["run", "tune"] {
@@ -64,10 +61,12 @@ pub(super) async fn read(
         }
         keys.extend(found);
     }
+
     let tune = of_table(&origin, keys)?;
     if !tune.files.is_empty() || tune.show.is_some() || !tune.overrides.is_empty() {
         return Err(wrong("`job`, `set` and `show` are no keys of a file's [tune]".into()));
     }
+
     if !tune.run.command.is_empty() || tune.run.image.is_some() {
         return match file.keys().next() {
             None => Ok((tune, None)),
@@ -76,14 +75,16 @@ pub(super) async fn read(
             ))),
         };
     }
-    // First without the text below, whose lines are not those of the file.
+
+    // Validate the table first: errors from the serialized text below would cite the wrong lines.
     document::from_table::<JobSpec>(file.clone(), &name).map_err(JobError::from)?;
     let text = toml::to_string(&file).or_usage(origin)?;
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut job = JobSpec::parse(&text, &name, folder, &[])?;
+
     job_file::resolve(global, &mut job, Some(folder)).await?;
     let mut job = job_file::check(job)?;
     crate::commands::data::read(&job, Some(CHECKED_BYTES_MAX))?;
-    job.origin.git = worker::git_state(folder).await;
+    job.origin.git = store::git_state(folder).await;
     Ok((tune, Some(job)))
 }

@@ -10,18 +10,18 @@ use coordinator_core::kinds::tuning::Strategy;
 
 use crate::args::Run;
 
-/// `cluster tune`.
+/// Arguments of `cluster tune`.
 #[derive(Clone, Debug, Args)]
-#[command(mut_arg("command", |_| command()))]
+#[command(mut_arg("command", |_| command_arg()))]
 #[command(mut_arg("name", |it| it.help("Name of the search [default: that of the job or program, and a number]")))]
 #[command(mut_arg("detach", |it| it.help("Do not wait for the search")))]
 #[command(mut_arg("local", |it| it.help("Run the search on this machine without a cluster")))]
 pub struct Tune {
-    /// A job file, or a file with [run]. Its table [tune] has the options below as keys. With several files, one search
-    /// compares their algorithms or programs.
+    /// A job file, or a file with [run]. Its [tune] table takes the options below as keys. With
+    /// several files, one search compares their algorithms or programs.
     #[arg(value_name = "JOB.toml")]
     pub files: Vec<PathBuf>,
-    /// Change a value of the files, such as `--set stop.max_steps=200`. May be repeated.
+    /// Override a value in the files, such as `--set stop.max_steps=200`. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", conflicts_with = "command")]
     pub overrides: Vec<String>,
     /// Show a search with all its trials instead of starting one. Also works while the cluster is stopped.
@@ -31,10 +31,10 @@ pub struct Tune {
     /// optimizer=adam,sgd. A command gets its value in place of {lr}. May be repeated.
     #[arg(long, value_name = "NAME=RANGE")]
     pub param: Vec<String>,
-    /// Search for the largest last value of this metric.
+    /// Maximize this metric's final value.
     #[arg(long, value_name = "METRIC", conflicts_with = "minimize")]
     pub maximize: Option<String>,
-    /// Search for the smallest last value of this metric [default for a job: validation:loss].
+    /// Minimize this metric's final value [default for a job: validation:loss].
     #[arg(long, value_name = "METRIC")]
     pub minimize: Option<String>,
     #[command(flatten)]
@@ -46,33 +46,34 @@ pub struct Tune {
     pub run: Run,
 }
 
-/// Unlike that of `cluster run`, it must follow `--`.
-fn command() -> Arg {
+/// Defines the COMMAND argument. Unlike in `cluster run`, it must follow `--`.
+fn command_arg() -> Arg {
     let help = "The program and its arguments, with {NAME} for the value of each parameter";
     let words = Arg::new("command").value_name("COMMAND").num_args(1..).action(ArgAction::Append);
     words.last(true).help(help)
 }
 
-/// What holds for the whole search.
+/// Options that apply to the whole search.
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
-    /// How trials are chosen. Hyperband chooses at random, and stops all but the best third again and again [default:
-    /// bayesian].
+    /// How trials are chosen. Hyperband samples at random and repeatedly stops all but the best
+    /// third [default: bayesian].
     #[arg(long, value_parser = strategy())]
     pub strategy: Option<Strategy>,
-    /// Most trials [default: 20, or the whole grid].
+    /// The maximum number of trials [default: 20, or the whole grid].
     #[arg(long, value_name = "N")]
     pub trials: Option<u32>,
-    /// Most trials at the same time [default: 1].
+    /// The maximum number of concurrent trials [default: 1].
     #[arg(long, value_name = "N")]
     pub parallel: Option<u32>,
-    /// The same seed gives the same trials [default: another one each time].
+    /// The random seed, which makes the trials reproducible [default: a new one each time].
     #[arg(long)]
     pub seed: Option<u64>,
     /// Stop a trial that is worse than the median of the earlier ones at the same point.
     #[arg(long)]
     pub early_stopping: bool,
-    /// Hyperband first compares trials when they have reported the metric so many times [default: 1].
+    /// Hyperband first compares trials once they have reported the metric this many times [default:
+    /// 1].
     #[arg(long, value_name = "N")]
     pub min_resource: Option<u64>,
     /// Hyperband stops a trial that reports the metric more often than this [default: no limit].
@@ -81,10 +82,11 @@ pub struct Settings {
     /// End the search when a trial has this value or a better one.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     pub target: Option<f64>,
-    /// End the search when so many trials in a row have not improved the best value.
+    /// End the search after this many consecutive trials without improvement.
     #[arg(long, value_name = "N")]
     pub patience: Option<u32>,
-    /// End the search when the best value has improved by less than 1 % in 5 trials per parameter, and at least 10.
+    /// End the search when the best value has improved by less than 1 % over the last 5 trials per
+    /// parameter (at least 10 trials).
     #[arg(long)]
     pub until_converged: bool,
     /// End the search after this time, such as 8h.
@@ -93,7 +95,8 @@ pub struct Settings {
     /// Continue from the trials of a search that has ended. May be repeated.
     #[arg(long, value_name = "NAME")]
     pub warm_start: Vec<String>,
-    /// The searches of --warm-start had other data or code, so their trials only guide this one.
+    /// The --warm-start searches used different data or code, so their trials only guide this
+    /// search.
     #[arg(long)]
     pub transfer: bool,
 }
@@ -103,7 +106,8 @@ fn strategy() -> impl TypedValueParser<Value = Strategy> {
     names.try_map(|name| serde_json::from_value::<Strategy>(name.into()))
 }
 
-/// The value on the command line, or else the one on which the files agree.
+/// Returns an option's value from the command line, or else from the files. In that case the files
+/// must agree.
 pub fn agreed<T: PartialEq + Debug>(
     key: &str,
     given: &Tune,

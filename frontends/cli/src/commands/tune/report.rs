@@ -12,7 +12,7 @@ use crate::args::Global;
 use crate::error::Result;
 use crate::{follow, output};
 
-/// Prints the best `shown` trials, or with --json all of them.
+/// Prints a search with its best `max_trials` trials, or with all of them for --json.
 pub(super) async fn print(
     global: &Global,
     client: &ClusterClient,
@@ -22,9 +22,10 @@ pub(super) async fn print(
     let (spec, status, id) = (&search.spec, &search.status, &search.id);
     let mut trials = client.trials(search).await?;
     let importance = importance(spec, &trials);
+
     if global.json {
         let parents = status.best_of_parents.as_ref();
-        let share = |(name, share): &(String, f64)| json!({ "parameter": name, "share": share });
+        let share_to_json = |(name, share): &(String, f64)| json!({ "parameter": name, "share": share });
         output::json(&json!({
             "tuning": id,
             "state": status.phase,
@@ -36,31 +37,34 @@ pub(super) async fn print(
             "seed": status.seed,
             "best": status.best.as_ref().map(document),
             "best_of_parents": parents.map(|(id, best)| json!({ "tuning": id, "trial": document(best) })),
-            "importance": Vec::from_iter(importance.iter().map(share)),
+            "importance": Vec::from_iter(importance.iter().map(share_to_json)),
             "trials": Vec::from_iter(trials.iter().map(document)),
         }));
         return Ok(());
     }
+
     tuning::rank(spec, &mut trials);
     table(spec, &trials[..shown.min(trials.len())]);
     if trials.len() > shown {
         let more = output::count(trials.len() - shown, "more trial");
         output::line(&format!("{more}: `cluster tune --show {id}` lists all"));
     }
+
     let say = |text: String| output::line(&output::cell(&text));
     output::line("");
-    // The error that follows says why a search has not succeeded.
+    // After an unsuccessful search, the caller's error already gives the reason.
     if status.phase == api::records::Phase::Succeeded || shown == usize::MAX {
         say(format!("search `{id}` {}", follow::sentence(status.phase, &status.reason)));
     }
     if status.ended_ms.is_none()
-        && let Some(why) = client.waits().await.unwrap_or_default().of(Tuning::NAME, id)
+        && let Some(why) = client.waits().await.unwrap_or_default().of(Tuning::NAME, id).as_deref()
     {
         say(why.to_owned());
     }
     if let Some(warning) = status.warning.as_ref().filter(|it| !status.reason.contains(*it)) {
         say(format!("warning: {warning}"));
     }
+
     if let Some(best) = &status.best {
         say(format!("best: {}", summary(best)));
     }
@@ -77,7 +81,7 @@ pub(super) async fn print(
     Ok(())
 }
 
-/// Of the parameters of the definition with the best trial.
+/// Estimates each parameter's importance, for the job or command that produced the best trial.
 fn importance(spec: &TuningSpec, trials: &[Trial]) -> Vec<(String, f64)> {
     let best = trials.iter().min_by(|a, b| spec.order(a, b)).map_or(0, |best| best.definition);
     let own = trials.iter().filter(|trial| trial.definition == best);
@@ -113,18 +117,21 @@ fn table(spec: &TuningSpec, trials: &[Trial]) {
     let names = spec.definitions.iter().flat_map(|it| it.space.ranges().keys());
     let (names, objective) = (BTreeSet::from_iter(names), spec.objective());
     let has_several = spec.definitions.len() > 1;
+
     let row = |trial: &Trial| {
         let definition = spec.definitions.get(trial.definition).filter(|_| has_several);
         let value = trial.objective.map(|value| output::metric(value.0)).unwrap_or_default();
         let value_of = |name: &&String| trial.parameters.get(*name).map(|it| output::clip(it, 40));
         let took = trial.started_ms.zip(trial.ended_ms);
         let took = took.map(|(start, end)| Duration::from_millis(end.saturating_sub(start)));
+
         let mut cells = vec![trial.name.clone(), trial.phase.to_string(), value];
         cells.extend(definition.map(|it| it.name.clone()));
         cells.extend(names.iter().map(|name| value_of(name).unwrap_or_default()));
         cells.extend([took.map(output::span).unwrap_or_default(), output::clip(&trial.reason, 80)]);
         cells
     };
+
     let mut header = vec!["trial", "state", &objective];
     header.extend(has_several.then_some("job"));
     header.extend(names.iter().map(|name| name.as_str()));

@@ -1,4 +1,5 @@
-//! What the options and files of `cluster tune` mean.
+//! Builds a hyperparameter search from the options and files of `cluster tune`. Each job file or
+//! command becomes one *definition*: a workload template with its own search space.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ use crate::error::{CliError, Context, Result};
 /// The options of a command, and its secrets.
 pub type RunOptions = (Run, Vec<(String, Secret)>);
 
-/// A search that was checked.
+/// A validated search whose code has not been uploaded yet.
 pub(super) struct Search {
     pub(super) name: Name,
     tags: BTreeMap<String, String>,
@@ -48,12 +49,14 @@ impl Search {
                 "cluster tune --minimize loss --param lr=log:1e-5..1 -- python3 train.py --lr {lr}",
             ));
         }
+
         let mut parts = Vec::from_iter(has_command.then(|| (args.clone(), None)));
         for path in &args.files {
             parts.push(file::read(global, path, &args.overrides).await?);
         }
         let files = Vec::from_iter(parts.iter().map(|(tune, _)| tune));
         let mut spec = settings(args, &files).map_err(CliError::usage)?;
+
         let (mut runs, mut directions) = (Vec::new(), Vec::new());
         let mut tags = if has_command { BTreeMap::new() } else { only_tags(&args.run)? };
         for (at, (own, job)) in parts.iter().enumerate() {
@@ -72,6 +75,7 @@ impl Search {
             directions.push(direction);
             runs.push((own.run.clone(), secrets));
         }
+
         if directions.iter().any(|direction| *direction != directions[0]) {
             return Err(CliError::usage(
                 "one file has `maximize` and another `minimize`: use the same in all",
@@ -81,15 +85,17 @@ impl Search {
         if spec.trials == 0 && files.iter().chain([&args]).all(|it| it.settings.trials.is_none()) {
             spec.trials = default_trials(&spec)?;
         }
+
         for (at, (_, job)) in parts.iter().enumerate() {
             let Some(job) = job else { continue };
             requests::search::define(&mut spec, at, job, library::workload(job.clone())?)?;
         }
         tuning::check(&spec).map_err(CliError::usage)?;
+
         let named = agreed("name", args, &files, |it| it.run.name.clone());
         let name = match (named.map_err(CliError::usage)?, workload(&spec.definitions[0])) {
             (Some(name), _) => name.parse()?,
-            // A search stays after its end, so the next one needs another name.
+            // A search's record outlives it, so each new search needs a different name.
             (None, job) if parts[0].1.is_some() => {
                 let number = api::random::random_hex::<4>().or_internal("cannot choose a name")?;
                 format!("{:.40}-{number}", job.name().as_str()).parse()?
@@ -99,7 +105,7 @@ impl Search {
         Ok(Self { name, tags, spec, runs })
     }
 
-    /// Its record, and the options and the secrets of each definition.
+    /// Returns the request that creates the search, and each definition's options and secrets.
     pub(super) fn into_parts(self) -> (Apply, Vec<RunOptions>) {
         (
             Apply { tags: self.tags, ..Apply::new(Tuning::NAME, self.name, json!(self.spec)) },
@@ -107,7 +113,7 @@ impl Search {
         )
     }
 
-    /// The slots that its trials can use at once.
+    /// Returns the most slots that the trials can use at once.
     pub(super) fn slots(&self) -> u32 {
         let ranks = |definition| match workload(definition) {
             Spec::Job(job) => job.resources.ranks.max(),
@@ -123,7 +129,8 @@ impl Search {
         needs::admit(&self.spec).await
     }
 
-    /// Encrypts the secrets of its commands, and sends their folder if the cluster is on other hosts.
+    /// Encrypts the commands' secrets, uploads their folder if the cluster is remote, and returns
+    /// the request that creates the search.
     pub(super) async fn for_cluster(
         &self,
         global: &Global,
@@ -142,6 +149,7 @@ impl Search {
                 command.apart = is_in_folder.then_some(Apart::Trial);
             }
         }
+
         let apply = Apply::new(Tuning::NAME, self.name.clone(), json!(spec));
         Ok(Apply { expected: Expected::Absent, tags: self.tags.clone(), ..apply })
     }
@@ -154,13 +162,14 @@ fn workload(definition: &Definition) -> &Spec {
     }
 }
 
-/// A search without definitions. It has 0 trials if their number is not given.
+/// Builds a spec with the search-wide settings and no definitions. `trials` is 0 if it was not set.
 fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
     macro_rules! value {
         ($key:literal, $field:ident) => {
-            agreed($key, args, files, |it| it.settings.$field)?
+            agreed($key, args, files, |options| options.settings.$field)?
         };
     }
+
     let all = || files.iter().copied().chain([args]).map(|it| &it.settings);
     let parents = agreed("warm-start", args, files, |it| {
         Some(it.settings.warm_start.clone()).filter(|parents| !parents.is_empty())
@@ -169,6 +178,7 @@ fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
     if is_transfer && parents.is_none() {
         return Err("--transfer needs --warm-start NAME".into());
     }
+
     Ok(TuningSpec {
         strategy: value!("strategy", strategy).unwrap_or_default(),
         parallel: value!("parallel", parallel).unwrap_or(1),
@@ -189,7 +199,8 @@ fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
     })
 }
 
-/// The tags among the options of `cluster run`. Those that describe a process cannot go with a file.
+/// Returns the tags among the `cluster run` options. Rejects options that describe a process, which
+/// cannot be combined with a job file.
 fn only_tags(args: &Run) -> Result<BTreeMap<String, String>> {
     let (found, secrets) = run::read(args)?;
     let plain = CommandSpec {
@@ -208,7 +219,7 @@ fn only_tags(args: &Run) -> Result<BTreeMap<String, String>> {
     Ok(found.tags)
 }
 
-/// `own`: the options of a file, which those of the command line replace.
+/// Builds one definition from a file's `source_args`, which the command-line `args` override.
 fn definition(args: &Tune, own: &Tune, mut template: Spec) -> Result<(Definition, Direction)> {
     let goal = |of: &Tune| {
         let most = of.maximize.clone().map(|metric| (metric, Direction::Maximize));
@@ -219,6 +230,7 @@ fn definition(args: &Tune, own: &Tune, mut template: Spec) -> Result<(Definition
     let (objective, direction) = goal(args).or(goal(own)).or(usual).ok_or_else(|| {
         CliError::usage("the search has no objective: add --minimize METRIC or --maximize METRIC")
     })?;
+
     if let Some(title) = args.run.experiment.as_ref().or(own.run.experiment.as_ref()) {
         match &mut template {
             Spec::Job(job) => job.experiment = Some(title.clone()),
@@ -226,27 +238,32 @@ fn definition(args: &Tune, own: &Tune, mut template: Spec) -> Result<(Definition
             Spec::Replicas(_) => {}
         }
     }
+
     let (mut space, theirs) = (space(&args.param)?, space(&own.param)?);
     for (name, range) in theirs.ranges() {
         if !space.ranges().contains_key(name) {
             space.add(name, Ok(range.clone())).map_err(CliError::usage)?;
         }
     }
+
     let template = Template::Workload(Box::new(template));
     Ok((Definition { name: String::new(), objective, space, template }, direction))
 }
 
-/// A file passes a list, and the table that a key such as `batch.global` makes, as TOML.
+/// Parses `NAME=RANGE` parameters. A range from a file can also be TOML: a list, or the table
+/// created by a dotted key such as `batch.global`.
 fn space(parameters: &[String]) -> Result<Space> {
     fn add(space: &mut Space, name: &str, range: Value) -> Result<(), String> {
-        let Value::Object(keys) = range else { return space.add(name, range.try_into()) };
+        let Value::Object(keys) = range else { return Ok(space.add(name, range.try_into())?) };
         keys.into_iter().try_for_each(|(key, range)| add(space, &format!("{name}.{key}"), range))
     }
+
     let as_toml = |text: &String| {
         let (name, range) = text.split_once('=').filter(|(_, it)| it.starts_with(['[', '{']))?;
         let mut parsed = format!("range = {range}").parse::<toml::Table>().ok()?;
         Some((name.to_owned(), json!(parsed.remove("range")?)))
     };
+
     let plain = Vec::from_iter(parameters.iter().filter(|text| as_toml(text).is_none()));
     let mut space = Space::parse(&plain).map_err(CliError::usage)?;
     for (name, range) in parameters.iter().filter_map(as_toml) {

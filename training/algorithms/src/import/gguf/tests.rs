@@ -113,7 +113,7 @@ fn a_file_becomes_a_model_as_hugging_face_stores_it() {
     let queries = model.tensors.read("model.layers.0.self_attn.q_proj.weight").expect("read");
     assert_eq!(queries, [0.0, 2.0, 1.0, 3.0, 4.0, 6.0, 5.0, 7.0]);
     let tokenizer = TextTokenizer::from_json(&model.tokenizer.expect("one")).expect("valid");
-    assert_eq!(tokenizer.encode("hehe<|end|>h"), Ok(vec![3, 3, 0, 1]));
+    assert_eq!(tokenizer.encode("hehe<|end|>h").ok(), Some(vec![3, 3, 0, 1]));
     assert_eq!(tokenizer.added_start(), Some(0));
 }
 

@@ -1,12 +1,15 @@
 //! Checks requests and turns them into tokens. It needs no weights, so other threads do this while
 //! the model computes.
 
+mod error;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use data::{Conversation, TextTokenizer};
 use grammar::Vocabulary;
 
+pub use self::error::GenerateInputError;
 use super::draft::Draft;
 use crate::generation::{Adapter, GenerateInput, Prompt, Scored};
 use crate::request::RequestError;
@@ -33,17 +36,17 @@ impl GenerateInput {
     ///
     /// # Errors
     /// The first setting that is out of its range.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), GenerateInputError> {
         let (name, found) = match &self.prompt {
             Prompt::Text(text) => ("prompt", text.len()),
             Prompt::Chat(talk) => ("messages", talk.bytes()),
             Prompt::Tokens(tokens) => ("prompt", usize::from(!tokens.is_empty())),
         };
         if found == 0 {
-            return Err(format!("`{name}` is empty, expected some text to continue"));
+            return Err(GenerateInputError::EmptyPrompt { field: name });
         }
         if found > PROMPT_BYTES_MAX {
-            return Err(format!("`{name}` has {found} bytes, expected at most {PROMPT_BYTES_MAX}"));
+            return Err(GenerateInputError::PromptTooLong { field: name, bytes: found });
         }
         let max_tokens = if self.is_unlimited { MAX_TOKENS_MAX } else { self.max_tokens };
         for (name, found, least, most) in [
@@ -52,31 +55,34 @@ impl GenerateInput {
             ("logprobs", self.logprobs.unwrap_or(0), 0, TOP_MAX),
         ] {
             if !(least..=most).contains(&found) {
-                return Err(format!("`{name}` is {found}, expected {least} to {most}"));
+                return Err(GenerateInputError::CountOutOfRange {
+                    field: name,
+                    value: found,
+                    min: least,
+                    max: most,
+                });
             }
         }
         if let Some(found) = self.temperature.filter(|t| !(0.0..=TEMPERATURE_MAX).contains(t)) {
-            return Err(format!("`temperature` is {found}, expected 0 to {TEMPERATURE_MAX}"));
+            return Err(GenerateInputError::TemperatureOutOfRange { value: found });
         }
         for (name, value) in [("top_k", self.top_k), ("truncate", self.truncate)] {
             if value == Some(0) {
-                return Err(format!("`{name}` is 0, expected at least 1, or leave it out"));
+                return Err(GenerateInputError::ZeroLimit { field: name });
             }
         }
         if self.stop.len() > STOPS_MAX {
             let found = self.stop.len();
-            return Err(format!("`stop` has {found} texts, expected at most {STOPS_MAX}"));
+            return Err(GenerateInputError::TooManyStops { count: found });
         }
         let mut lengths = self.stop.iter().map(String::len);
         if let Some(found) = lengths.find(|bytes| !(1..=STOP_BYTES_MAX).contains(bytes)) {
-            return Err(format!(
-                "`stop` has a text of {found} bytes, expected 1 to {STOP_BYTES_MAX}"
-            ));
+            return Err(GenerateInputError::StopLength { bytes: found });
         }
         if let Some((_, found)) =
             self.logit_bias.iter().find(|it| !(-100.0..=100.0).contains(&it.1))
         {
-            return Err(format!("`logit_bias` has the value {found}, expected -100 to 100"));
+            return Err(GenerateInputError::LogitBiasOutOfRange { value: *found });
         }
         self.shaping.check()
     }
@@ -169,8 +175,8 @@ impl Reader {
         let mut drafts: Vec<Draft> = Vec::with_capacity(inputs.len());
         let (mut scored, share) = (0, SCORED_MAX / inputs.len().max(1) as u64);
         for (at, input) in inputs.into_iter().enumerate() {
-            let refuse = |message| (at, RequestError(message));
-            let mut draft = self.draft(input, drafts.last()).map_err(refuse)?;
+            let refuse = |message| (at, RequestError::Invalid(message));
+            let mut draft = self.draft(input, drafts.last()).map_err(|error| (at, error))?;
             if let Some(top) = draft.input.logprobs {
                 draft.fit(draft.prompt.len() + (share / u64::from(1 + top)) as usize - 1);
             }
@@ -186,7 +192,11 @@ impl Reader {
         Ok(drafts)
     }
 
-    fn draft(&self, mut input: GenerateInput, previous: Option<&Draft>) -> Result<Draft, String> {
+    fn draft(
+        &self,
+        mut input: GenerateInput,
+        previous: Option<&Draft>,
+    ) -> Result<Draft, RequestError> {
         self.check(&input)?;
         let is_twin = |other: &&Draft| {
             (&other.input.prompt, other.input.truncate) == (&input.prompt, input.truncate)
@@ -253,7 +263,7 @@ impl Reader {
     }
 
     /// All tokens of a prompt, if they fit the context, and what the chat template has left out.
-    fn encode(&self, input: &GenerateInput) -> Result<(Vec<u32>, Vec<String>), String> {
+    fn encode(&self, input: &GenerateInput) -> Result<(Vec<u32>, Vec<String>), RequestError> {
         let rendered;
         let mut left_out = Vec::new();
         // The template of a conversation puts the start token where it belongs.
@@ -267,10 +277,12 @@ impl Reader {
         };
         let mut tokens = match &input.prompt {
             Prompt::Tokens(tokens) => tokens.clone(),
-            Prompt::Text(_) | Prompt::Chat(_) => self.tokenizer.encode(text)?,
+            Prompt::Text(_) | Prompt::Chat(_) => {
+                self.tokenizer.encode(text).map_err(String::from)?
+            }
         };
         if tokens.is_empty() {
-            return Err(format!("`{name}` has no tokens: give it some text"));
+            return Err(format!("`{name}` has no tokens: give it some text").into());
         }
         tokens.splice(0..0, start);
         if let Some(kept) = input.truncate.map(|kept| kept as usize) {
@@ -279,15 +291,15 @@ impl Reader {
         }
         let (found, window) = (tokens.len(), self.window());
         if found > window {
-            return Err(format!(
+            return Err(RequestError::ContextLengthExceeded(format!(
                 "`{name}` has {found} tokens, but this model's maximum context length is {window} \
                  tokens: shorten it"
-            ));
+            )));
         }
         match self.tokenizer.unknown_character(text) {
             Some(letter) => Err(format!(
                 "`{name}` has the character {letter:?}, for which the model's tokenizer has no token"
-            )),
+            ).into()),
             None => Ok((tokens, left_out)),
         }
     }

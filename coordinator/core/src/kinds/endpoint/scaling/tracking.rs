@@ -1,4 +1,4 @@
-//! Target tracking: as many replicas as keep a metric near a value.
+//! Target-tracking autoscaling: picks the replica count that keeps a metric near a target value.
 
 use std::fmt;
 
@@ -8,19 +8,20 @@ use serde_json::Value;
 use super::signals::CustomMetric;
 use super::{Scaling, Trend};
 
-/// Requests are counted for this time, and it is the shortest time for which fewer replicas must have been enough.
+/// The window over which requests are counted. Also the minimum time that load must stay low before
+/// scaling in.
 pub(super) const WINDOW_MS: u64 = 60_000;
 
-/// What a policy looks at.
+/// The metric that a scaling policy tracks.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Metric {
     /// Requests per replica and minute.
     #[default]
     Requests,
-    /// Requests that each replica has at the same time.
+    /// Concurrent requests per replica.
     Concurrency,
-    /// Requests that wait, for each replica.
+    /// Queued requests per replica.
     Backlog,
     /// The share of the provisioned concurrency that is used, from 0 to 1.
     Utilization,
@@ -29,7 +30,7 @@ pub enum Metric {
 }
 
 impl Metric {
-    /// The name of a policy for it that was given none.
+    /// Returns the default name for a policy that tracks this metric.
     pub fn name(&self) -> &str {
         match self {
             Self::Requests => "requests",
@@ -45,34 +46,36 @@ impl Metric {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
-    /// Its name.
+    /// The policy name.
     pub name: String,
-    /// What it looks at.
+    /// The metric to track.
     pub metric: Metric,
     /// The value that the metric should have.
     pub target: f64,
-    /// Seconds between two steps that add replicas.
+    /// Minimum seconds between two scale-out steps.
     pub out_cooldown: u32,
-    /// Seconds for which fewer replicas must have been enough; at least a minute counts.
+    /// Seconds that load must stay low before scaling in. Values below one minute count as one
+    /// minute.
     pub in_cooldown: u32,
-    /// It never removes replicas.
+    /// Whether scale-in is disabled for this policy.
     pub only_grows: bool,
-    /// The metric as Application Auto Scaling was told it.
+    /// The metric as given in the Application Auto Scaling request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
-    /// The leader fills it in.
+    /// The creation time, set by the leader.
     pub created_ms: Option<u64>,
 }
 
 impl Default for Policy {
     fn default() -> Self {
-        // Callers that wait for their answers cannot exceed a target that a replica does not reach. So it is low.
+        // The target is low on purpose: callers that wait for each response can never exceed a
+        // target that is above a replica's throughput.
         Self::new(Metric::Requests, 120.0)
     }
 }
 
 impl Policy {
-    /// One with the name of its metric.
+    /// Creates a policy named after its metric.
     pub fn new(metric: Metric, target: f64) -> Self {
         Self {
             name: metric.name().to_owned(),
@@ -100,15 +103,17 @@ impl fmt::Display for Policy {
     }
 }
 
-/// The policy that needs the most replicas, and their number within the limits.
+/// The policy that needs the most replicas, and that replica count clamped to the scaling limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need<'a> {
     pub(super) policy: &'a Policy,
     pub(super) replicas: u32,
 }
 
-/// The number of replicas from now on. `counted_since_ms`: since when all requests were counted. The time before must not
-/// pass for a quiet one.
+/// Returns the new replica count.
+///
+/// Request counts are complete only from `counted_since_ms` on, so earlier time must not be
+/// mistaken for low load.
 pub(super) fn follow(
     scaling: &Scaling,
     trend: &mut Trend,
@@ -119,19 +124,22 @@ pub(super) fn follow(
 ) -> u32 {
     let (needed, age) = (need.replicas, |time_ms| now_ms.saturating_sub(time_ms));
     let low = trend.low.take().filter(|(since, _)| *since >= counted_since_ms);
+
     if needed > replicas && !scaling.out_suspended {
         let cooldown = u64::from(need.policy.out_cooldown) * 1000;
         let is_custom = matches!(need.policy.metric, Metric::Custom(_));
         match trend.grown_ms.map(age) {
-            // Its value is still that of fewer replicas.
+            // The custom metric still reflects the previous, smaller replica count.
             Some(..=WINDOW_MS) if is_custom => return replicas,
-            // A new load shows in full only after a minute. Until then, more replicas belong to the same step.
+            // A load increase takes a minute to show in full. Until then, further replicas count as
+            // part of the same step.
             Some(..=WINDOW_MS) => {}
             Some(age) if age < cooldown => return replicas,
             _ => trend.grown_ms = Some(now_ms),
         }
         return needed;
     }
+
     let shrinking = scaling.policies.iter().filter(|policy| !policy.only_grows);
     let cooldown = shrinking.map(|policy| u64::from(policy.in_cooldown) * 1000).max();
     if let Some(cooldown) = cooldown.filter(|_| !scaling.in_suspended)
@@ -144,6 +152,7 @@ pub(super) fn follow(
         }
         trend.low = Some((since, most));
     }
+
     replicas
 }
 

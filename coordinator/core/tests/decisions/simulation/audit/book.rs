@@ -1,4 +1,5 @@
-//! All records, as the committed transactions have left them. Nothing is ever archived here.
+//! The audit's mirror of all records, rebuilt from the committed transactions. The mirror never
+//! archives anything.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,15 +18,15 @@ use crate::support::Decoded;
 pub struct Known {
     pub key: RecordKey,
     pub parent: Option<RecordKey>,
-    /// That of a workload has only the envelope.
+    /// For a workload, this holds only the metadata; the spec and status are in `workload`.
     pub record: AnyRecord,
     pub workload: Option<Decoded>,
-    /// As lists show them.
+    /// The phase as listings show it.
     pub phase: Phase,
     pub has_ended: bool,
-    /// The number of the transaction that has created it. A later record may have the same key.
+    /// The number of the transaction that created the record. A later record may reuse the key.
     pub born: u64,
-    /// How often it has gone on after an end.
+    /// How many times the record was resumed after it had ended.
     pub resumes: u32,
 }
 
@@ -34,7 +35,7 @@ impl Known {
         self.record.tags.get(name).map_or("", String::as_str)
     }
 
-    /// Whether it is a workload that cannot be deleted yet.
+    /// Returns whether this is a workload that has not ended, and so cannot be deleted yet.
     pub fn runs(&self) -> bool {
         self.workload.is_some() && !self.has_ended
     }
@@ -60,6 +61,7 @@ impl Known {
                 (serde_json::from_slice(json).expect("a record"), row.phase, row.ended_ms.is_some())
             }
         };
+
         let (key, parent) = (key.clone(), record.parent.as_ref().map(RecordKey::from));
         let workload = workload.cloned();
         Self { key, parent, record, workload, phase, has_ended, born: 0, resumes: 0 }
@@ -82,8 +84,9 @@ impl Book {
         self.transactions += 1;
         let writes = transaction.writes.iter().filter(|it| !matches!(it, Write::Evict { .. }));
         let writes = writes.filter(|write| kinds::named(&write.key().kind).is_some());
-        // Of several writes of one record, the last one counts.
+        // If a record is written several times, the last write counts.
         let last: BTreeMap<_, _> = writes.map(|write| (write.key(), write)).collect();
+
         let change = |(key, write): (&RecordKey, &Write)| {
             let before = self.records.remove(key);
             let json = if let Write::Put { json, .. } = write { json.as_slice() } else { &[] };
@@ -128,7 +131,7 @@ impl Book {
         found?.workload.as_ref()
     }
 
-    /// Whether something that has not ended needs the files of a version of a model.
+    /// Returns whether any record that has not ended needs this model version's files.
     pub fn is_used(&self, model: &Known) -> bool {
         let is_it = |id: &api::ids::ModelId| id.to_string() == model.key.id;
         self.all().filter(|it| !it.has_ended).any(|it| match (&it.workload, it.key.kind.as_str()) {
@@ -144,7 +147,7 @@ impl Book {
         })
     }
 
-    /// Readers of Raft and the archive find these records, and no others.
+    /// Asserts that Raft and the archive together hold exactly the mirrored records.
     pub fn check_same(&self, records: &Records) {
         for kind in KINDS.iter().map(|kind| kind.name()) {
             let found: Vec<RecordKey> = records.list(kind, "").map(|(key, _)| key).collect();

@@ -1,5 +1,5 @@
-//! Costs, budgets and quotas add up. The account charges each place of a gang from commit to commit, by its own clock
-//! and its own prices.
+//! Audits costs, budgets and quotas. The audit charges every placed rank from commit to commit,
+//! using its own clock and prices.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use coordinator_core::{Millis, RecordKey, Records, spending};
 
 use super::{Audit, Commit, Known};
 
-/// A budget is compared with the spending at least this often.
+/// The leader compares spending with the budget at least this often.
 const BUDGET_MS: u64 = 2_000;
-/// Sums of prices differ by their order.
+/// The tolerance for sums of prices, whose rounding depends on the order of addition.
 const EPSILON: f64 = 1e-6;
 
 pub struct Host {
@@ -25,7 +25,7 @@ pub struct Host {
     rate: f64,
 }
 
-/// The first three are always there. The last one joins at the end.
+/// The first three hosts are always present. The last one joins at the end of a run.
 pub static HOSTS: [Host; 5] = [
     Host { name: "w1", slots: 1, gpus: 0, market: Market::OnDemand, rate: 3.0 },
     Host { name: "w2", slots: 2, gpus: 0, market: Market::Spot, rate: 1.0 },
@@ -69,13 +69,13 @@ impl Sum {
 pub struct Costs {
     /// Everything is charged up to this time.
     until: Millis,
-    /// The workloads that have slots, with their projects and what they use in a second.
+    /// The workloads that hold slots, each with its project and its usage per second.
     rates: BTreeMap<RecordKey, (String, Sum)>,
     workloads: BTreeMap<RecordKey, Sum>,
     projects: BTreeMap<String, Sum>,
-    /// What former projects of the same name have paid.
+    /// The amount paid by deleted projects of the same name.
     closed: BTreeMap<String, f64>,
-    /// Since when projects are known to have spent their budgets.
+    /// When each project was first seen to be over budget.
     spent_since: BTreeMap<String, Millis>,
 }
 
@@ -88,7 +88,7 @@ impl Costs {
         }
     }
 
-    /// What is left of the budget of a project, if that holds work back.
+    /// Returns a project's remaining budget, or `None` if it has no budget that blocks work.
     fn left(&self, project: &Known) -> Option<f64> {
         let (id, budget) = (&project.key.id, &project.record.spec["budget"]);
         let paid = self.projects.get(id).map_or(0.0, |it| it.paid);
@@ -104,6 +104,7 @@ impl Audit {
             let paid = self.costs.projects.get(&project.key.id).map_or(0.0, |it| it.paid);
             self.costs.closed.insert(project.key.id.clone(), paid);
         }
+
         for (before, after) in commit.changed() {
             let key = &after.key;
             if key.kind == "project" && is_held(after) && !is_held(before) {
@@ -111,6 +112,7 @@ impl Audit {
                 assert!(left.is_some_and(|it| it < EPSILON), "held too early: `{key}`, {left:?}");
                 self.reach.add("budgets spent", 1);
             }
+
             let Some((old, new)) = before.workload.as_ref().zip(after.workload.as_ref()) else {
                 continue;
             };
@@ -118,6 +120,7 @@ impl Audit {
             let is_right = new.status.accounted_ms != Some(commit.now.0)
                 || own.copied().unwrap_or_default().is(cost.rank_ms as f64 / 1e3, cost.paid);
             assert!(is_right, "the cost of `{key}` is {cost:?}, expected {own:?}");
+
             self.costs.rates.remove(key);
             if new.status.phase.is_active() {
                 self.costs.rates.insert(key.clone(), (new.project().to_owned(), rate(new)));
@@ -128,7 +131,7 @@ impl Audit {
         }
     }
 
-    /// A workload has got more places: the budget and the quota of its project allow that.
+    /// Asserts that the project's budget and quota allow a workload's additional ranks.
     fn check_growth(&mut self, grown: &Workload<Spec>) {
         let id = &grown.id;
         let Some(project) = self.book.get(&RecordKey::new("project", grown.project())) else {
@@ -136,6 +139,7 @@ impl Audit {
         };
         let is_new = grown.status.generation.0 == 1 && !matches!(grown.spec, Spec::Replicas(_));
         assert!(!(is_new && is_held(project)), "it starts without a budget: `{id}`");
+
         let quota = &project.record.spec["queue"];
         let counts = |it: &Workload<Spec>| quota["borrow"] == false || !is_preemptible(&it.spec);
         let Some(most) = quota["cpus"].as_u64().filter(|_| counts(grown)) else { return };
@@ -146,7 +150,7 @@ impl Audit {
         self.reach.note("quotas filled", used as u64 == most);
     }
 
-    /// A budget that is spent holds new work back.
+    /// Asserts that an exhausted budget blocks new work.
     pub(super) fn check_budgets(&mut self, now: Millis) {
         self.costs.charge(now);
         for project in self.book.of_kind("project") {
@@ -160,17 +164,20 @@ impl Audit {
         }
     }
 
-    /// `cluster cost` says the same for each project, also about what is archived or deleted.
+    /// Asserts that `cluster cost` reports the expected totals for each project, including archived
+    /// and deleted workloads.
     pub fn check_report(&mut self, records: &Records, now: Millis) {
         self.costs.charge(now);
         let report =
             spending::report(records, &Request::default(), now, &|_| true).expect("a report");
+
         let mut found = BTreeMap::<&str, Sum>::new();
         for line in &report.lines {
             let (slot_seconds, gpu_seconds) = (line.slot_seconds, line.gpu_seconds);
             let sum = Sum { slot_seconds, gpu_seconds, paid: line.paid.unwrap_or_default() };
             found.entry(line.group[0].trim_end_matches(" (removed)")).or_default().add(sum, 1.0);
         }
+
         for (project, own) in &self.costs.projects {
             let it = found.remove(project.as_str()).unwrap_or_default();
             let has_gpus = (own.gpu_seconds - it.gpu_seconds).abs() < EPSILON;
@@ -202,7 +209,8 @@ fn is_preemptible(spec: &Spec) -> bool {
     }
 }
 
-/// The processors that count for a quota: not those of a workload that is ending, nor that of a replica's successor.
+/// Returns the CPUs that count against a quota. A workload that is ending and a replica's successor
+/// do not count.
 fn places(Workload { spec, status, .. }: &Workload<Spec>) -> usize {
     let goes_on = matches!(status.phase, Phase::Starting | Phase::Running)
         && status.preempted.is_none()

@@ -1,4 +1,4 @@
-//! Nothing that was acknowledged is lost, and no child is left without its parent.
+//! Audits durability: no acknowledged request is lost, and no child record outlives its parent.
 
 use api::protocol::command::{Apply, Command};
 use api::records::{Desired, Phase};
@@ -17,7 +17,7 @@ impl Audit {
         commit.request.iter().for_each(|(command, subject)| self.check_request(command, subject));
     }
 
-    /// The records have what a client is told.
+    /// Asserts that the records reflect an acknowledged request.
     fn check_request(&mut self, command: &Command, key: &RecordKey) {
         let found = self.book.get(key);
         let is_done = match command {
@@ -51,6 +51,7 @@ impl Audit {
         let id = &child.key;
         let parent = self.book.get(key).unwrap_or_else(|| panic!("no parent: `{id}` of {key}"));
         assert_eq!(child.record.project, parent.record.project, "`{id}` of {key}");
+
         // The event for a change is written with it, and this change may be the one that stops the trigger.
         let is_wanted = parent.record.desired == Desired::Running || id.kind == "event";
         assert!(is_wanted, "a new child after the stop: `{id}` of {key}");
@@ -61,6 +62,7 @@ impl Audit {
         assert_eq!((&old.project, &old.parent), (&new.project, &new.parent), "`{key}`");
         let mut tags = old.tags.keys().filter(|name| name.starts_with(ASKED));
         assert!(tags.all(|name| new.tags.contains_key(name)), "a tag is lost: `{key}`");
+
         let is_allowed = match new.desired {
             same if same == old.desired => true,
             _ if old.desired == Desired::Deleted => false,
@@ -72,11 +74,13 @@ impl Audit {
             Desired::Deleted => self.may_delete(commit, after),
         };
         assert!(is_allowed, "nobody has asked for {:?}: `{key}`", new.desired);
+
         if after.workload.as_ref().is_some_and(|it| it.status.phase.is_terminal()) {
             self.stopped.remove(key);
         }
         let goes_on = after.phase == Phase::Queued && self.stopped.contains(key);
         assert!(!goes_on, "a stop is lost: `{key}`");
+
         if after.has_ended && !before.has_ended && WAITING.contains(&key.kind.as_str()) {
             let runs = |it: &&Known| !it.has_ended && it.resumes == 0;
             let left = self.book.children(key).find(runs).map(|it| &it.key);
@@ -95,11 +99,12 @@ impl Audit {
 
     fn check_removed(&mut self, commit: &Commit<'_>, it: &Known) {
         let (key, desired) = (&it.key, it.record.desired);
-        let ended_ms = it.workload.as_ref().and_then(|it| it.status.ended_ms);
+        let ended_ms = it.workload.as_ref().and_then(|workload| workload.status.ended_ms);
         let has_expired =
             ended_ms.zip(self.retention_ms).is_some_and(|(end, kept)| end + kept <= commit.now.0);
+
         let is_over = match key.kind.as_str() {
-            // `once.rs` checks what has become of it.
+            // `exactly_once.rs` checks how the event was handled.
             "event" => true,
             "endpoint" => {
                 let host = it.record.spec["component"]["host"].as_str();
@@ -118,16 +123,19 @@ impl Audit {
                 };
                 spec["expires_ms"].as_u64() <= Some(commit.now.0)
             }
-            // With its user or its project.
+            // A key is deleted along with its user or project.
             "key" => matches!(commit.request, Some((Command::Delete { .. }, _))),
             _ => has_expired,
         };
+
         let is_deleted = desired == Desired::Deleted || self.may_delete(commit, it);
         assert!(is_deleted || is_over, "a {} is lost: `{key}`", key.kind);
         self.reach.note("expired", has_expired && !is_deleted);
         assert!(!it.runs(), "deleted while it runs: `{key}`");
         assert!(key.kind != "model" || !self.book.is_used(it), "deleted while in use: `{key}`");
-        // The replicas of an endpoint that has stopped stay, with their logs. Another project may take its name.
+
+        // A stopped endpoint's replicas stay, with their logs. Another project may reuse the
+        // endpoint's name.
         let takes_children = is_deleted
             && !(key.kind == "endpoint"
                 && desired == Desired::Stopped

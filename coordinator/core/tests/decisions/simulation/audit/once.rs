@@ -1,4 +1,5 @@
-//! Nothing is done twice or left out: trials, steps, scheduled runs, events, and the versions of models.
+//! Audits that trials, pipeline steps, scheduled runs, events and model versions each happen
+//! exactly once.
 
 use api::ids::ModelId;
 use api::records::Desired;
@@ -33,6 +34,7 @@ impl Audit {
                 assert!(self.done.insert(work.clone()), "done twice: `{}` is {work}", new.key);
             }
         }
+
         for (before, after) in commit.changed() {
             match after.key.kind.as_str() {
                 "schedule" => self.check_schedule(commit, before, after),
@@ -40,10 +42,12 @@ impl Audit {
                 _ => {}
             }
         }
+
         self.check_events(commit);
     }
 
-    /// What a new record is to its parent. No other child may be the same.
+    /// Describes the role that a new record has for its parent. No other child may have the same
+    /// role.
     fn work_for_parent(&self, commit: &Commit<'_>, new: &Known) -> Option<String> {
         let parent = self.book.parent(new)?;
         let (spec, key) = (&parent.record.spec, &new.key);
@@ -54,6 +58,7 @@ impl Audit {
             assert!(running <= most.unwrap_or(u64::MAX), "too many at once: `{key}`");
         };
         let one_unless_allowed = |overlap: &Value| (*overlap != "allow").then_some(1);
+
         let work = match (parent.key.kind.as_str(), key.kind.as_str()) {
             ("endpoint", _) | (_, "event" | "alarm" | "trigger") => return None,
             ("tuning", "job" | "command") => {
@@ -92,7 +97,8 @@ impl Audit {
         Some(format!("{work} of {} ({})", parent.key, parent.born))
     }
 
-    /// A step begins after those before it, and again only if its last attempt has ended without a result.
+    /// Describes a pipeline step's attempt. Asserts that the step starts after its dependencies,
+    /// and restarts only if its last attempt ended without a result.
     fn step_of(&self, commit: &Commit<'_>, run: &Known, new: &Known) -> String {
         let (name, steps) = (new.tag("pipeline-step"), &run.record.status["steps"]);
         let copy = self.book.get(&RecordKey::new("pipeline-copy", &run.key.id)).expect("a copy");
@@ -100,22 +106,26 @@ impl Audit {
         let step = all.find(|it| it["name"].as_str() == name.split('[').next()).expect("a step");
         let mut earlier = step["after"].as_array().into_iter().flatten().filter_map(Value::as_str);
         assert!(earlier.all(|it| is_success(&steps[it])), "a step begins early: `{}`", new.key);
+
         let (before, _) = commit.changed().find(|(_, it)| it.key == run.key).expect("its run");
         let is_done = is_success(&before.record.status["steps"][name]);
         let is_other = |it: &&Known| it.tag("pipeline-step") == name && it.key != new.key;
         let mut others = self.book.children(&run.key).filter(is_other);
         let runs = others.any(|it| !it.has_ended && it.resumes == 0);
         assert!(!is_done && !runs, "a step begins again: `{}`", new.key);
+
         format!("attempt {} of step {name}", steps[name]["attempts"])
     }
 
-    /// A version has the next number, and is the only result of its workload or its step.
+    /// Describes the actions that a new model version stands for: it takes the next number, and is
+    /// the only result of its workload or step.
     fn works_of_model(&self, commit: &Commit<'_>, new: &Known) -> Vec<String> {
         let ModelId { name, version } = new.key.id.parse().expect("the id of a model");
         let version = version.expect("a version");
         let follows =
             version == 1 || self.done.contains(&format!("version {name}:{}", version - 1));
         assert!(follows, "a version is left out before `{}`", new.key);
+
         let mut works = vec![format!("version {name}:{version}")];
         let (spec, run) =
             (&new.record.spec, RecordKey::new("pipeline-run", new.tag("pipeline-run")));
@@ -134,17 +144,19 @@ impl Audit {
         works
     }
 
-    /// Each time of a schedule gets a run, waits, or is counted as left out.
+    /// Asserts that each due time of a schedule starts a run, waits, or is counted as skipped.
     fn check_schedule(&mut self, commit: &Commit<'_>, before: &Known, after: &Known) {
         let (key, old, new) = (&after.key, &before.record.status, &after.record.status);
         let runs = commit.created().filter(|it| it.is_child_of(key)).count() as u64;
         assert_eq!(number(&new["runs"]), number(&old["runs"]) + runs, "the runs of `{key}`");
         self.reach.add("scheduled runs", runs);
+
         let every = after.record.spec["every"].as_str().and_then(|it| it.parse().ok());
         let times = old["next_ms"].as_u64().zip(new["next_ms"].as_u64());
         let (Some(every), Some((from, to)), None) = (every, times, commit.asked(key)) else {
             return;
         };
+
         let counted = |status: &Value| {
             let all = ["runs", "overlapped", "missed", "refused"].map(|it| number(&status[it]));
             all.iter().sum::<u64>() + status["waiting_ms"].as_array().map_or(0, Vec::len) as u64
@@ -153,7 +165,7 @@ impl Audit {
         assert_eq!(counted(new), counted(old) + due, "the times of `{key}`: {old} then {new}");
     }
 
-    /// No schedule sleeps past its time.
+    /// Asserts that no schedule is overdue.
     pub(super) fn check_timers(&self, now: Millis) {
         for it in self.book.of_kind("schedule") {
             let next = it.record.status["next_ms"].as_u64();
@@ -161,7 +173,8 @@ impl Audit {
         }
     }
 
-    /// Each new object is one event, and each event gets a run, is delivered, or is counted as left out.
+    /// Asserts that each new object causes one event, and that each event starts a run, is
+    /// delivered, or is counted as skipped.
     fn check_trigger(&mut self, commit: &Commit<'_>, before: &Known, after: &Known) {
         let (key, old, new) = (&after.key, &before.record.status, &after.record.status);
         let children = || commit.created().filter(|it| it.is_child_of(key));
@@ -171,16 +184,19 @@ impl Audit {
             let is_each = from <= to && events.map(str::to_owned).eq((from..to).map(object));
             assert!(is_each, "not one event for each object: `{key}`");
         }
+
         let is_asked = commit.request.is_some_and(|(_, subject)| subject.kind == "event");
         if after.record.desired != Desired::Running || is_asked {
             return;
         }
+
         let more = |field: &str| number(&new[field]) - number(&old[field]);
         let events = || commit.removed().filter(|it| it.is_child_of(key) && it.key.kind == "event");
         let counted = more("runs") + more("overlapped") + more("refused");
         assert_eq!(events().count() as u64, counted, "the events of `{key}`");
+
         let starts = after.record.spec["target"]["webhook"].is_null();
-        // That takes more attempts than a simulation has steps.
+        // Giving up on a delivery takes more attempts than a simulation has steps.
         assert!(starts || more("refused") == 0, "a delivery is given up: `{key}`");
         let runs = match starts {
             true => children().filter(|it| it.key.kind != "event").count(),
@@ -191,8 +207,9 @@ impl Audit {
             .add("triggered runs", children().filter(|it| it.key.kind != "event").count() as u64);
     }
 
-    /// A webhook that waits for successes gets one event for each, in the same transaction. An event leaves only with a
-    /// change of its trigger, which `check_trigger` has seen.
+    /// Asserts that a webhook that watches for successes gets one event per success, in the same
+    /// transaction. An event may be removed only together with a change to its trigger, which
+    /// `check_trigger` has verified.
     fn check_events(&self, commit: &Commit<'_>) {
         for event in commit.removed().filter(|it| it.key.kind == "event") {
             let is_counted = self.book.parent(event).is_none_or(|trigger| {
@@ -203,6 +220,7 @@ impl Audit {
                 commit.asked(&event.key).is_some() || event.record.desired != Desired::Running;
             assert!(is_counted || is_asked, "lost: `{}`", event.key);
         }
+
         for trigger in self.book.of_kind("trigger") {
             let former = commit.changed().find(|(_, it)| it.key == trigger.key);
             let Known { key, record, .. } = former.map_or(trigger, |(before, _)| before);
@@ -210,6 +228,7 @@ impl Audit {
             if watch["filter"] != FILTER || record.spec["target"]["webhook"].is_null() {
                 continue;
             }
+
             let kinds = watch["kinds"].as_array().expect("kinds");
             let causes = commit.changed().filter(|(before, after)| {
                 (before.phase != after.phase && after.phase == api::records::Phase::Succeeded)
@@ -223,7 +242,7 @@ impl Audit {
     }
 }
 
-/// A workload has one model each time that it is submitted or resumed.
+/// Describes a workload's model registration, which happens once per submission or resume.
 pub(super) fn model_of(id: &str, resumes: u32) -> String {
     format!("the model of {id} after {resumes} resumes")
 }

@@ -1,4 +1,4 @@
-//! What is recorded as a result has really happened.
+//! Audits that every recorded result really happened.
 
 use api::records::{Phase, Workload};
 use api::spec::Spec;
@@ -34,9 +34,11 @@ impl Audit {
         let (id, old, new) = (&after.id, &before.status, &after.status);
         let is_published = new.published.as_ref().is_some_and(|it| it.error.is_none());
         assert!(!is_published || self.facts.published.contains(id.as_str()), "unpublished: `{id}`");
+
         if new.phase != Phase::Succeeded || old.phase == Phase::Succeeded {
             return;
         }
+
         let (has_worked, has_model) = match &after.spec {
             Spec::Command(spec) if spec.argv[0] != "ranks" => {
                 let mut tasks = old.gang.iter().map(|place| place.task(id, old.generation));
@@ -49,16 +51,20 @@ impl Audit {
         assert!(!has_model || is_registered, "succeeded without its model: `{id}`");
     }
 
-    /// The loss of a trial is its hyperparameter `x`, and the best trial has the least.
+    /// In the simulation, a trial's loss equals its hyperparameter `x`, and the best trial has the
+    /// lowest loss.
     fn check_tuning(&self, before: &Known, after: &Known) {
         let (key, status) = (&after.key, &after.record.status);
-        let trials =
-            |it: &Known| it.record.status["trials"].as_array().cloned().unwrap_or_default();
-        let (former, trials) = (trials(before), trials(after));
-        for trial in trials.iter().filter(|it| !it["ended_ms"].is_null() && !former.contains(it)) {
+        let trials_in =
+            |search: &Known| search.record.status["trials"].as_array().cloned().unwrap_or_default();
+        let previous_trials = trials_in(before);
+        let trials = trials_in(after);
+        let has_just_ended =
+            |trial: &&Value| !trial["ended_ms"].is_null() && !previous_trials.contains(trial);
+        for trial in trials.iter().filter(has_just_ended) {
             let was_ended =
-                |it: &Value| it["number"] == trial["number"] && !it["ended_ms"].is_null();
-            assert!(!former.iter().any(was_ended), "a result changes: `{key}`, {trial}");
+                |old: &Value| old["number"] == trial["number"] && !old["ended_ms"].is_null();
+            assert!(!previous_trials.iter().any(was_ended), "a result changes: `{key}`, {trial}");
             let x = trial["parameters"]["x"].as_str().and_then(|text| text.parse().ok());
             let loss = trial["objective"].as_f64();
             assert!(loss.is_none() || loss == x, "another loss: `{key}`, {trial}");
@@ -66,12 +72,14 @@ impl Audit {
                 self.child(&trial["run"]).is_none_or(|run| trial["phase"] == run.phase.to_string());
             assert!(is_same, "not the end of its run: `{key}`, {trial}");
         }
+
         if after.phase != Phase::Succeeded
             || before.phase == Phase::Succeeded
             || status["pages"] != 0
         {
             return;
         }
+
         let whole =
             trials.iter().filter(|it| it["phase"] != "failed" && it["is_cut_short"] != true);
         let least = whole.filter_map(|it| it["objective"].as_f64()).reduce(f64::min);
@@ -81,7 +89,8 @@ impl Audit {
         assert!(is_complete, "trials are missing: `{key}` {status}");
     }
 
-    /// A step succeeds with its record, and keeps its result. A run succeeds with all its steps.
+    /// Asserts that a step succeeds only if its record did, that its result never changes, and that
+    /// a run succeeds only with all its steps.
     fn check_run(&self, before: &Known, after: &Known) {
         let (key, status) = (&after.key, &after.record.status);
         let steps = status["steps"].as_object().expect("steps");
@@ -94,6 +103,7 @@ impl Audit {
                 assert!(is_true, "succeeded without its record: `{key}`, {name}");
             }
         }
+
         if after.phase == Phase::Succeeded && before.phase != Phase::Succeeded {
             let copy = self.book.get(&RecordKey::new("pipeline-copy", &key.id)).expect("a copy");
             let defined = copy.record.spec["definition"]["steps"].as_array().expect("steps").iter();
@@ -104,7 +114,7 @@ impl Audit {
         }
     }
 
-    /// The record that a status refers to, unless a user has resumed it.
+    /// Returns the record that a status refers to, unless a user has resumed it.
     fn child(&self, reference: &Value) -> Option<&Known> {
         let key = RecordKey::new(reference["kind"].as_str()?, reference["id"].as_str()?);
         self.book.get(&key).filter(|it| it.resumes == 0)

@@ -1,4 +1,5 @@
-//! Clients: they send requests, and may send any of them again with the same id, as after a lost reply.
+//! Simulated clients. A client may resend any request with the same id, as it would after a lost
+//! reply.
 
 use api::caller::Caller;
 use api::protocol::command::{Apply, Command};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use super::World;
 use crate::simulation::audit::ASKED;
 
-/// In a request, it stands for any version of a model in the caller's project.
+/// A placeholder in requests for a random model version in the caller's project.
 const ANY_MODEL: &str = "?model";
 
 struct Request {
@@ -27,7 +28,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// `USER [PROJECT]`.
+    /// Sets the caller from `USER [PROJECT]`.
     pub fn change_caller(&mut self, text: &str) {
         let (user, project) = text.split_once(' ').unwrap_or((text, ""));
         (self.user, self.project) = (user.to_owned(), project.to_owned());
@@ -50,6 +51,7 @@ impl World {
         if let Command::Apply(Apply { tags, .. }) | Command::Tag { set: tags, .. } = &mut command {
             tags.insert(format!("{ASKED}{number}"), "yes".into());
         }
+
         let caller = Caller { project, ..Caller::token(&self.clients.user) };
         self.clients.requests.push(Request { caller, command, is_committed: false });
         self.send(number);
@@ -68,10 +70,12 @@ impl World {
         self.send(number as usize);
     }
 
-    /// What a client was told of a worker holds for as long as that worker lives.
+    /// Handles a successful reply. An acknowledged drain or undrain must hold for as long as that
+    /// worker lives.
     pub(super) fn acknowledge(&mut self, number: usize) {
         let request = &self.clients.requests[number];
         assert!(request.is_committed, "acknowledged without a commit: `{:?}`", request.command);
+
         let (name, drains) = match &request.command {
             Command::Drain { worker, .. } => (worker, true),
             Command::Undrain { worker } => (worker, false),
@@ -81,7 +85,8 @@ impl World {
         worker.asked_to_drain = drains && worker.is_known;
     }
 
-    /// `None`: it needs a model, and there is none.
+    /// Parses a request and fills in the model placeholder. Returns `None` if the request needs a
+    /// model and none exists.
     fn read_json(&mut self, text: &str) -> Option<Value> {
         let mut text = text.to_owned();
         if text.contains(ANY_MODEL) {
@@ -96,7 +101,7 @@ impl World {
         self.request(&format!(r#"{{"command":"submit","spec":{spec}}}"#));
     }
 
-    /// `KIND NAME SPECIFICATION`.
+    /// Sends an apply request, given as `KIND NAME SPECIFICATION`.
     pub(super) fn apply(&mut self, text: &str) {
         let [kind, name, spec] = Vec::from_iter(text.splitn(3, ' '))[..] else { panic!("{text}") };
         let Some(spec) = self.read_json(spec) else { return };
@@ -108,13 +113,15 @@ impl World {
         self.ask(serde_json::from_value(json).unwrap_or_else(|error| panic!("{error}: {text}")));
     }
 
-    /// Chooses among the records of some kinds, or of nearly all.
+    /// Applies `verb` to a random record of the given kinds, or of nearly any kind if `kinds` is
+    /// empty.
     pub(super) fn edit_any(&mut self, verb: &str, kinds: &str) {
         let is_meant = |kind: &&String| match kinds {
             // No command or page offers to change these.
             "" => !["pipeline-copy", "tuning-page"].contains(&kind.as_str()),
             _ => kinds.split(' ').any(|it| it == *kind),
         };
+
         let keys = || self.audit.book.all().map(|it| &it.key);
         let kind = self.dice.among(keys().map(|key| &key.kind).filter(is_meant));
         let key = self.dice.among(keys().filter(|key| Some(&key.kind) == kind)).cloned();
@@ -134,11 +141,12 @@ impl World {
             "resume" => Command::Resume { name, spec: None },
             _ => return self.change(key, &json!({})),
         };
+
         self.tell(|| format!("{verb} {key}"));
         self.ask_about(key, command);
     }
 
-    /// Applies the specification of a record again, with some other fields.
+    /// Applies a record's spec again, with `fields` overridden.
     pub(super) fn change(&mut self, key: &RecordKey, fields: &Value) {
         let Some(found) = self.audit.book.get(key) else { return };
         let Ok(name) = key.id.parse() else { return };
@@ -146,6 +154,7 @@ impl World {
         for (field, value) in fields.as_object().expect("an object") {
             spec[field] = value.clone();
         }
+
         self.tell(|| format!("apply {key} with {fields}"));
         self.ask_about(key, Command::Apply(Apply::new(&key.kind, name, spec)));
     }
@@ -169,6 +178,7 @@ impl World {
             waiting.filter_map(|(_, step)| Some((run.key.clone(), step["token"].as_str()?)))
         });
         let Some((run, token)) = self.dice.among(waiting) else { return };
+
         let answer = match self.is_resting || !self.dice.one_in(5) {
             true => json!({}),
             false => json!({ "failure": "no" }),
@@ -177,7 +187,7 @@ impl World {
         self.ask_about(&run, Command::Apply(apply));
     }
 
-    /// A gateway has so many requests for some replicas.
+    /// Reports that a gateway has `waiting` queued requests for a random replica set.
     pub(super) fn demand(&mut self, waiting: u64) {
         let all = self.audit.book.of_kind("replicas").filter(|it| !it.has_ended);
         let Some(name) = self.dice.among(all.map(|it| it.record.name.clone())) else { return };

@@ -1,6 +1,6 @@
-//! Raft's part, as in `coordinator/src/leader/term.rs`: the leader decides ahead of its commits, and effects and replies
-//! wait for theirs. When the leader changes, only the first of the waiting transactions are committed, and only the first
-//! of those have their effects.
+//! Simulates Raft commits, as in `coordinator/src/leader/term.rs`: the leader decides ahead of its
+//! commits, and effects and replies wait for their commit. When the leader changes, only a prefix
+//! of the pending transactions is committed, and only a prefix of those has its effects executed.
 
 use std::collections::VecDeque;
 
@@ -11,11 +11,12 @@ use crate::support::{Saved, Step};
 
 #[derive(Default)]
 pub struct Commits {
-    /// Decisions with their times, and the numbers of their requests.
+    /// Uncommitted decisions, each with its time and request index.
     waiting: VecDeque<(Step, Millis, Option<usize>)>,
-    /// While commits are slow: the records before the waiting ones.
+    /// The records as they were before the pending decisions. `Some` only while commits are
+    /// delayed.
     saved: Option<Saved>,
-    /// Effects cause inputs, whose decisions must wait for their turn.
+    /// Guards against re-entry: effects cause new inputs, whose decisions must wait their turn.
     is_draining: bool,
     is_deposed: bool,
 }
@@ -35,6 +36,7 @@ impl World {
         if self.commits.is_deposed {
             return;
         }
+
         let changes_workers = matches!(input, Input::Tick | Input::WorkerHello { .. });
         let id = request.map(|number| format!("request-{number}"));
         let mut steps = self.shell.feed(input, id.as_deref());
@@ -66,7 +68,7 @@ impl World {
         }
     }
 
-    /// Returns whether the decision had a transaction.
+    /// Commits the oldest pending decision, and returns whether it had a transaction.
     fn commit_next(&mut self, has_effects: bool) -> bool {
         let (step, time, request) = self.commits.waiting.pop_front().expect("a decision");
         let Step { decision, workloads, .. } = step;
@@ -74,10 +76,12 @@ impl World {
             let command = request.map(|number| self.clients.commit(number));
             self.audit.commit(time, transaction, &workloads, command);
         }
+
         if !has_effects {
             self.reach.note("lost effects", !decision.effects.is_empty());
             return decision.transaction.is_some();
         }
+
         if let (Some(number), Some(Ok(_))) = (request, &decision.reply) {
             self.acknowledge(number);
         }
@@ -97,7 +101,7 @@ impl World {
             Effect::Diagnose { job, generation } => {
                 self.store.diagnoses.push_back((job, generation));
             }
-            // The records of a deposed leader have what was never committed.
+            // A deposed leader's records include changes that were never committed.
             Effect::CollectGarbage { .. } if self.commits.is_deposed => {}
             Effect::CollectGarbage { job, ended } => self.plan_collection(job, ended),
             Effect::Delete { owner, workload, model } => {
@@ -110,7 +114,7 @@ impl World {
         }
     }
 
-    /// The leader is lost, and another one begins after so many milliseconds.
+    /// Deposes the leader, and starts a new one after `milliseconds`.
     pub(super) fn change_leader(&mut self, milliseconds: u64) {
         self.reach.add("leaders", 1);
         if let Some(saved) = self.commits.saved.take() {
@@ -118,9 +122,11 @@ impl World {
             waiting.retain(|(it, ..)| it.outcome.is_some() || !it.decision.effects.is_empty());
             let kept = self.dice.below(waiting.len() as u64 + 1);
             let heard = self.dice.below(kept + 1);
+
             self.commits.is_deposed = true;
             let committed = (0..kept).filter(|at| self.commit_next(*at < heard)).count();
             self.commits.is_deposed = false;
+
             let lost =
                 self.commits.waiting.drain(..).filter_map(|(it, ..)| it.decision.transaction);
             let lost = lost.count() as u64;
@@ -128,12 +134,14 @@ impl World {
             self.reach.add("lost transactions", lost);
             self.shell.truncate(saved, committed);
         }
+
         for name in self.worker_names() {
             self.cut(name);
         }
         self.tasks.forget_all();
         self.store.searches.clear();
         self.store.diagnoses.clear();
+
         self.shell.now = self.shell.now.plus(milliseconds);
         self.begin_term();
     }
@@ -148,7 +156,8 @@ impl World {
         }
     }
 
-    /// Applied twice, or cut anywhere and restored from a snapshot, the log gives the same records.
+    /// Asserts that replaying the log gives the same records, even with a snapshot and restore
+    /// part-way through.
     pub(super) fn check_log(&mut self) {
         let (mut again, log) = (Records::default(), &self.shell.log);
         let cut = self.steps * 7 % (log.len() + 1);
@@ -160,8 +169,10 @@ impl World {
             }
             again.apply(index as u64 + 1, transaction);
         }
+
         assert!(again == self.shell.records, "the log gives other records");
         assert!(again.snapshot() == self.shell.records.snapshot(), "the snapshots differ");
+
         let writes = || log.iter().flat_map(|transaction| &transaction.writes);
         let evicted = writes().filter(|it| matches!(it, Write::Evict { .. })).count();
         let buried = writes().filter(|it| matches!(it, Write::Put { .. }) && it.deletes()).count();

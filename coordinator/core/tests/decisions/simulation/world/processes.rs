@@ -1,7 +1,8 @@
-//! The processes on workers: replicas, apps and plain programs. `ranks.rs` has those that train together.
+//! Simulated worker processes: replicas, apps and plain programs. `ranks.rs` has the processes that
+//! train together.
 //!
-//! The first word of a command says what it does. `ranks STEPS` becomes a rank. `train X` reports the loss X, and saves a
-//! model. All others work for a while and end.
+//! A command's first word selects its behaviour. `ranks STEPS` becomes a training rank. `train X`
+//! reports the loss X and saves a model. Any other command works for a while and exits.
 
 use std::net::SocketAddr;
 
@@ -15,14 +16,14 @@ use api::spec::transform::Progress;
 
 use super::World;
 
-/// The steps of a plain program on its first rank. Each further rank needs one more.
+/// The number of steps that a plain program takes on rank 0. Each further rank takes one more.
 const WORK: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     Begins,
     Listens,
-    /// Its group has formed, and the state is on its way.
+    /// The group has formed, and the training state is being transferred.
     Receives,
     Runs,
     /// A spare that is ready.
@@ -34,26 +35,28 @@ pub enum Stage {
 pub struct Process {
     pub assignment: Assignment,
     pub resources: GrantedResources,
-    /// The generation it is part of, and as what; none as a spare or a replica.
+    /// The generation that the process belongs to.
     pub generation: Generation,
+    /// `None` for a spare or a replica.
     pub rank: Option<Rank>,
     pub world_size: u32,
-    /// The step of the state that it holds whole.
+    /// The step of the complete training state that the process holds.
     pub held: Option<u64>,
     /// The step of the checkpoint that the leader named for this generation.
     pub restore: Option<u64>,
-    /// The step that its group has agreed on.
+    /// The step from which the group has agreed to continue.
     pub origin: u64,
-    /// It does nothing and hears nothing any more.
+    /// Whether the process has stopped making progress and responding.
     pub hangs: bool,
-    /// It is to leave its group at its next step, or has and waits.
+    /// Whether the process was ordered to leave its group at its next step.
     pub is_pausing: bool,
+    /// Whether the process has left its group and waits for orders.
     pub waits: bool,
     pub address: Option<SocketAddr>,
     pub has_peers: bool,
     pub stage: Stage,
     pub is_stopping: bool,
-    /// The steps of a plain program so far.
+    /// The number of steps that a plain program has taken so far.
     worked: u64,
 }
 
@@ -68,6 +71,7 @@ impl Process {
             Assignment::Command(it) => (Some(it.rank), it.world_size, it.restore.as_ref()),
             Assignment::Serve(_) => (None, 1, None),
         };
+
         Self {
             generation: assignment.generation(),
             rank: rank.filter(|_| !assignment.is_spare()),
@@ -92,13 +96,13 @@ impl Process {
         if let Assignment::Command(it) = &self.assignment { Some(&it.spec) } else { None }
     }
 
-    /// Whether it trains with others, or is a spare for that.
+    /// Returns whether the process is a training rank or a spare for one.
     pub fn is_rank(&self) -> bool {
         let is_program = self.command().is_some_and(|spec| spec.argv[0] == "ranks");
         is_program || matches!(self.assignment, Assignment::Train(_))
     }
 
-    /// It is part of another generation from now on, with the state it holds.
+    /// Moves the process to a new generation, keeping its training state.
     pub fn join(&mut self, next: Regroup) {
         (self.generation, self.rank) = (next.generation, Some(next.rank));
         self.world_size = next.world_size;
@@ -119,7 +123,7 @@ pub fn signal(signal: i32) -> ExitCause {
 }
 
 impl World {
-    /// Those on workers that are not frozen.
+    /// Returns the worker name and task id of every process on a worker that is not frozen.
     fn processes(&self) -> Vec<(&'static str, TaskId)> {
         let awake = self.workers.iter().filter(|(_, worker)| !worker.is_frozen);
         awake.flat_map(|(name, it)| it.tasks.keys().map(|task| (*name, task.clone()))).collect()
@@ -138,6 +142,7 @@ impl World {
         let worker = self.worker(name);
         let Some(process) = worker.tasks.get_mut(task) else { return };
         let (is_replica, is_app) = process.command().map_or((true, false), |it| (false, it.app));
+
         match process.stage {
             _ if process.is_rank() => self.train(name, task),
             _ if process.is_stopping && !is_replica => worker.end(task, signal(15)),
@@ -151,25 +156,28 @@ impl World {
         }
     }
 
-    /// One step of a plain program or an app.
+    /// Runs one step of a plain program or an app.
     fn work(&mut self, name: &'static str, task: &TaskId) {
         let worker = self.workers.get_mut(name).expect("a worker");
         let process = worker.process(task);
         process.worked += 1;
+
         let Assignment::Command(command) = &process.assignment else { return };
         let (spec, count) = (&command.spec, process.worked);
         let is_last = count >= WORK + u64::from(task.rank.0) + 3 * u64::from(spec.app);
         let loss = spec.argv.get(1).filter(|_| spec.argv[0] == "train");
         let loss: Option<f64> = loss.and_then(|text| text.parse().ok());
+
         let mut reports = Vec::new();
         if spec.transform.is_some() {
             let (records, bytes, sent, all_files, all_bytes) = (count, count, count, 1, 100);
             let progress = Progress { records, bytes, sent, all_files, all_bytes, is_last };
             reports.push(RankReport::Answered(progress));
         } else if task.rank == Rank(0) {
-            // A labeling job has its editor unless the check says that all is labelled.
-            let metric = loss.map_or(("complete", f64::from(spec.app)), |loss| ("loss", loss));
-            reports.push(RankReport::Measured { metrics: [(metric.0.into(), metric.1)].into() });
+            // A labeling job starts its editor unless the check reports that everything is
+            // labelled.
+            let (metric, value) = loss.map_or(("complete", f64::from(spec.app)), |loss| ("loss", loss));
+            reports.push(RankReport::Measured { metrics: [(metric.into(), value)].into() });
             if command.watch.marks.as_ref().is_some_and(|marks| marks.at.contains(&count)) {
                 let mark = Mark { count, value: loss, mean: loss, least: loss, most: loss };
                 reports.push(RankReport::Judged { verdicts: Vec::new(), marks: vec![mark] });
@@ -185,6 +193,7 @@ impl World {
             }
             self.audit.facts.losses.extend(loss.map(|loss| (task.workload.to_string(), loss)));
         }
+
         reports.into_iter().for_each(|report| worker.report(task, report));
         if is_last {
             self.audit.facts.finished.entry(task.clone()).or_default().push(name);
@@ -192,13 +201,14 @@ impl World {
         }
     }
 
-    /// A process dies, or gives up.
+    /// Makes a random process crash or report a failure.
     pub(super) fn accident(&mut self) {
         let Some((name, task)) = self.dice.among(self.processes()) else { return };
         self.tell(|| format!("to {task} on {name}"));
         if self.worker(name).process(&task).is_rank() {
             return self.rank_fails(name, &task);
         }
+
         let (message, retryable) = ("oh".to_owned(), !self.dice.one_in(4));
         let (is_killed, damaged) = (self.dice.one_in(2), None);
         let worker = self.worker(name);
@@ -206,6 +216,7 @@ impl World {
             let message = message.clone();
             worker.report(&task, RankReport::Failed { message, retryable, blames: None, damaged });
         }
+
         let code = ExitCause::Code { code: 1, message, retryable, damaged };
         worker.end(&task, if is_killed { signal(9) } else { code });
     }

@@ -1,5 +1,6 @@
-//! The ranks of jobs and programs. They form a group when all of them are there, take the newest state that one of them
-//! holds, and hold it only once they have it whole. Some hang until they are killed. On one host they may compute otherwise.
+//! Simulated training ranks. Ranks form a group once all are present, and adopt the newest state
+//! that any of them holds. A rank holds a state only after receiving all of it. Some ranks hang
+//! until they are killed, and one host may have different numerics.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ use super::processes::{Process, Stage, signal};
 use crate::support::metrics;
 
 impl World {
-    /// A rank or a spare goes one stage further.
+    /// Advances a rank or a spare by one stage.
     pub(super) fn train(&mut self, name: &'static str, task: &TaskId) {
         let fingerprint = self.fingerprint(name, task);
         let job = self.audit.book.workload(&task.workload);
@@ -25,7 +26,9 @@ impl World {
         let worker = self.worker(name);
         let is_going = worker.is_going();
         let process = worker.process(task);
-        // Nobody watches a program after its loop.
+
+        // Hang detection ends with a program's training loop, so the program must not hang after
+        // that.
         process.hangs &= !is_released;
         match process.stage {
             _ if process.waits || process.hangs => {}
@@ -41,7 +44,7 @@ impl World {
                 worker.report(task, report);
             }
             Stage::Listens if process.has_peers => self.meet(name, task),
-            // It heeds no order to leave before it runs, and overstays.
+            // A rank ignores stop orders until it runs, so it misses its worker's deadline.
             Stage::Listens if process.is_stopping && is_going => {
                 let reason = "it did not leave in time".to_owned();
                 worker.end(task, ExitCause::Killed { reason });
@@ -53,7 +56,7 @@ impl World {
         }
     }
 
-    /// How a rank computes.
+    /// Returns the fingerprint that identifies a rank's numerics.
     fn fingerprint(&self, name: &str, task: &TaskId) -> String {
         match self.workers[name].tasks[task].command() {
             Some(_) => PROGRAM_FINGERPRINT.into(),
@@ -62,7 +65,7 @@ impl World {
         }
     }
 
-    /// The ranks of a job that are in a generation, with their workers.
+    /// Returns a job's ranks in one generation, with their workers.
     fn members(
         &self,
         job: &Name,
@@ -76,7 +79,7 @@ impl World {
         })
     }
 
-    /// The group of a rank, if all its members are there and are ready for something.
+    /// Returns a rank's group, if all members are present and satisfy `is_ready`.
     fn whole_group(
         &self,
         name: &str,
@@ -90,35 +93,42 @@ impl World {
         is_whole.then(|| members.iter().map(|(name, task, _)| (*name, (*task).clone())).collect())
     }
 
-    /// The ranks of a generation form their group, and agree on the newest state that one of them or the store holds.
+    /// Forms a generation's group. The ranks agree on the newest state held by one of them or by
+    /// the store.
     fn meet(&mut self, name: &'static str, task: &TaskId) {
         let is_there = |it: &Process| it.stage == Stage::Listens && it.has_peers;
         let Some(group) = self.whole_group(name, task, is_there) else { return };
         let Process { generation, restore, .. } = self.workers[name].tasks[task];
+
         let kinds: BTreeSet<_> = group.iter().map(|(on, it)| self.fingerprint(on, it)).collect();
         assert_eq!(kinds.len(), 1, "ranks that compute otherwise meet: `{task}`");
         let members = || group.iter().map(|(name, task)| &self.workers[name].tasks[task]);
         assert!(members().all(|it| it.restore == restore), "other checkpoints: `{task}`");
         let newest = members().filter_map(|it| it.held).max();
-        // A generation out of the one before is begun for the sake of what its members hold.
+
+        // A generation that keeps surviving processes exists only to reuse the state that they
+        // hold.
         let goes_on = self.audit.book.workload(&task.workload).is_some_and(|job| {
             let has_survivors = job.status.gang.iter().any(|place| place.started_as.is_some());
             job.status.generation == generation && has_survivors
         });
         assert!(newest.is_some() || !goes_on, "nobody holds a state: `{task}` in {generation}");
+
         for (name, task) in &group {
             let process = self.worker(name).process(task);
             (process.stage, process.origin) = (Stage::Receives, newest.max(restore).unwrap_or(0));
         }
     }
 
-    /// The state is there, or the group breaks first: what came in part is no state.
+    /// Completes the state transfer, unless the group breaks first. A partly received state does
+    /// not count.
     fn receive(&mut self, name: &'static str, task: &TaskId) {
         let is_whole = self.whole_group(name, task, |it| it.stage >= Stage::Receives).is_some();
         let worker = self.workers.get_mut(name).expect("a worker");
         let process = worker.process(task);
         let lacks_state = process.held != Some(process.origin);
         self.reach.note(if is_whole { "received" } else { "cut short" }, lacks_state);
+
         let report = if is_whole {
             (process.stage, process.held) = (Stage::Runs, Some(process.origin));
             RankReport::Running { step: Step(process.origin) }
@@ -130,17 +140,19 @@ impl World {
         worker.report(task, report);
     }
 
-    /// A rank makes a step, or leaves its group with all others.
+    /// Runs one training step on a rank, or pauses it together with its whole group.
     fn run(&mut self, name: &'static str, task: &TaskId) {
         let (generation, job) = (self.worker(name).process(task).generation, &task.workload);
-        // Steps are made together.
+        // The ranks step in lockstep.
         if self.members(job, generation).any(|(_, _, it)| it.stage == Stage::Receives || it.hangs) {
             return;
         }
+
         let pauses = |it: &Process| it.stage == Stage::Runs && it.is_pausing;
         if let Some(group) = self.whole_group(name, task, pauses) {
             return group.iter().for_each(|(name, task)| self.pause(name, task));
         }
+
         let worker = self.worker(name);
         let process = worker.process(task);
         let step = process.held.expect("a rank that runs holds a state");
@@ -148,6 +160,7 @@ impl World {
             worker.report(task, RankReport::Stopped { step: Step(step), why: StopCause::Order });
             return worker.end(task, ExitCause::Completed);
         }
+
         let last = match &process.assignment {
             Assignment::Train(train) => train.spec.stop.max_steps,
             _ => process.command().and_then(|spec| spec.argv[1].parse().ok()),
@@ -160,7 +173,8 @@ impl World {
             let fact = self.store.write(job, generation, step, true);
             self.worker(name).report(task, RankReport::Checkpoint(fact));
             self.reach.add("checkpoints", 1);
-            // What a step took is no fact: it is said if somebody hears it.
+            // Step metrics are best effort: the worker sends them only if connected, and never
+            // resends them.
             let time = StepTime { compute: 0.5, ..StepTime::default() };
             let report = RankReport::Step(StepMetrics { time, ..metrics(Step(step)) });
             let event = TaskEvent::Report { generation, report };
@@ -186,6 +200,7 @@ impl World {
             Assignment::Train(train) => serde_json::json!(train.spec.hyperparameters)["x"].as_f64(),
             _ => None,
         };
+
         if is_program {
             worker.report(task, RankReport::Released { step });
         }
@@ -198,7 +213,7 @@ impl World {
         worker.end(task, ExitCause::Completed);
     }
 
-    /// A rank dies, hangs or gives up.
+    /// Makes a rank crash, hang or report a failure.
     pub(super) fn rank_fails(&mut self, name: &'static str, task: &TaskId) {
         let (kind, other) = (self.dice.below(8), self.dice.below(4) as u32);
         let worker = self.workers.get_mut(name).expect("a worker");
@@ -209,6 +224,7 @@ impl World {
                 return self.reach.note("hangs", !std::mem::replace(&mut process.hangs, true));
             }
         }
+
         let (step, blames) = (process.held.map(Step), Some(Rank(other)));
         let damaged = process.restore.filter(|_| step.is_none()).map(Step);
         let words = |retryable: bool| RankReport::Failed {
@@ -221,6 +237,7 @@ impl World {
             let damaged = damaged.filter(|_| !retryable);
             ExitCause::Code { code: 1, message: String::new(), retryable, damaged }
         };
+
         match kind {
             _ if damaged.is_some() && other > 0 || kind == 2 && other == 0 => {
                 worker.report(task, words(false));
@@ -239,7 +256,8 @@ impl World {
         }
     }
 
-    /// What the flight logs of a gang that does not move tell: who hangs, nobody, or anybody.
+    /// Answers a diagnosis request for a stalled gang. The suspect is the hung rank, nobody, or
+    /// sometimes a random rank.
     pub(super) fn diagnose(&mut self) {
         let Some((job, generation)) = self.store.diagnoses.pop_front() else { return };
         let hung = self.members(&job, generation).find(|(_, _, it)| it.hangs);
@@ -248,6 +266,7 @@ impl World {
             true => Some(Rank(self.dice.below(6) as u32)),
             false => hung,
         };
+
         self.reach.add("diagnoses", 1);
         self.feed(Input::Diagnosed { job, generation, suspect, text: "it does not move".into() });
     }

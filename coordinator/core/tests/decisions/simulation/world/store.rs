@@ -1,4 +1,4 @@
-//! The checkpoints in the store, and the leader's work with the store's files.
+//! The simulated object store's checkpoints, and the leader's background work on stored files.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,13 +11,14 @@ use super::World;
 
 #[derive(Default)]
 pub struct Store {
-    /// Job, generation, step, and whether it is complete.
+    /// Each checkpoint's job, generation and step, and whether it is complete.
     checkpoints: BTreeSet<(Name, Generation, u64, bool)>,
-    /// Where the leader wants to look for checkpoints.
+    /// The leader's pending searches for checkpoints.
     pub searches: VecDeque<(Name, Generation, Option<Step>)>,
-    /// Gangs whose flight logs it wants to see.
+    /// The gangs whose flight logs the leader has requested.
     pub diagnoses: VecDeque<(Name, Generation)>,
-    /// Collections that were asked for. Some go by the records of that time, as those of a leader that was cut off.
+    /// Pending garbage collections. Some use the records from the time of the request, as a
+    /// partitioned leader would.
     collections: VecDeque<(Name, Option<Generation>, Option<Records>)>,
 }
 
@@ -59,19 +60,22 @@ impl World {
         self.store.collections.push_back((job, ended, old));
     }
 
-    /// What is recorded must be there whatever was collected.
+    /// Runs one pending garbage collection, and asserts that every recorded checkpoint survives it.
     pub(super) fn collect_garbage(&mut self) {
         if !self.commits.are_done() {
             return;
         }
+
         let Some((job, ended, old)) = self.store.collections.pop_front() else { return };
         let (records, all) = (&self.shell.records, &mut self.store.checkpoints);
         let retention = Retention::of(old.as_ref().unwrap_or(records), &job).expect("readable");
         let Some(retention) = retention else { return };
+
         let gone = all.extract_if(.., |(name, generation, step, is_complete)| {
             *name == job && retention.may_go(Step(*step), *generation, *is_complete, ended)
         });
         self.reach.add("collected", gone.count() as u64);
+
         for (key, found) in records.list(KIND_CHECKPOINT, &format!("{job}/")) {
             let record: CheckpointRecord = serde_json::from_slice(&found.json).expect("readable");
             assert!(self.store.has(&job, &record.fact), "`{key}` was collected");

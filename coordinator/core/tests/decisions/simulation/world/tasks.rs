@@ -1,4 +1,5 @@
-//! The leader's tasks. They succeed, fail, are cut off, or report once more when nobody waits for them.
+//! Simulates the leader's background tasks. A task can succeed, fail, be lost, or report again when
+//! nobody is waiting for it.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +12,17 @@ use crate::simulation::audit::object;
 struct Started {
     owner: RecordKey,
     task: Task,
-    /// A heavy task that has no place asks for one.
+    /// The attempt for which a heavy task still needs a placement.
     asks: Option<Attempt>,
 }
 
 #[derive(Default)]
 pub struct Tasks {
-    /// Those of the present leader, by their tickets.
+    /// The current leader's tasks, by ticket.
     running: BTreeMap<u64, Started>,
-    /// Its tickets that were cancelled or have ended.
+    /// The current leader's tickets that were cancelled or have ended.
     over: Vec<u64>,
-    /// The results of steps, by pipeline and step.
+    /// Cached step results, by pipeline and step.
     cache: BTreeMap<String, Value>,
     /// How many objects have arrived for triggers.
     pub objects: u64,
@@ -68,6 +69,7 @@ impl World {
             let Some(ticket) = self.dice.among(self.tasks.over.clone()) else { return };
             return self.feed(Input::TaskEnded { ticket, result: Err("too late".into()) });
         }
+
         let all = &self.tasks.running;
         let chosen = self.dice.among(all.values().map(|it| (&it.owner, &it.task.name)));
         let found = all.iter().find(|(_, it)| Some((&it.owner, &it.task.name)) == chosen);
@@ -78,6 +80,7 @@ impl World {
         if let Some(attempt) = self.tasks.running.get(&ticket).and_then(|it| it.asks.clone()) {
             self.feed(Input::TaskReady { ticket, workers: Eligible::All, attempt });
         }
+
         let running = self.tasks.running.get_mut(&ticket);
         let Some(started) = running.filter(|it| it.asks.is_none()) else { return };
         let (owner, task) = (started.owner.clone(), started.task.clone());
@@ -86,18 +89,20 @@ impl World {
             started.asks = Some(if self.dice.one_in(3) { Attempt::AfterError } else { lost });
             return;
         }
+
         self.tasks.cancel(ticket);
-        // A task that fails may have done its work all the same.
+        // A task that fails may still have done its work.
         let output = (how != "task-fails").then(|| self.output(&task));
         let result = output.filter(|_| how == "task").ok_or_else(|| "it has failed".to_owned());
         self.reach.note("failed tasks", result.is_err());
+
         if result.is_err() || !["read a metric", "look for new objects"].contains(&task.work) {
             self.tell(|| format!("{owner}, {} ({}): {result:?}", task.work, task.name));
         }
         self.feed(Input::TaskEnded { ticket, result });
     }
 
-    /// Does the work.
+    /// Performs a task's work, and returns its output.
     fn output(&mut self, Task { work, input, .. }: &Task) -> Value {
         let (now, facts) = (self.shell.now.0, &mut self.audit.facts);
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -105,6 +110,7 @@ impl World {
         let fact =
             json!({ "key": input["key"], "sha256": "", "bytes": 1, "step": 0, "metrics": {} });
         let is_bad = !self.is_resting && self.dice.one_in(3);
+
         match *work {
             "propose trials" => {
                 let x = |_| (1 + self.dice.below(99)).to_string();
@@ -158,7 +164,7 @@ impl World {
                 Value::Null
             }
             "look for new objects" => {
-                // The key of a list is the number of its objects.
+                // A listing is identified by its object count.
                 let (seen, all) = (text(&input["seen"]).parse().ok(), self.tasks.objects);
                 let event = |number| json!({ "uri": object(number), "uris": [object(number)] });
                 let events: Value = (seen.unwrap_or(all)..all).map(event).collect();

@@ -1,5 +1,6 @@
-//! Workers, as the real ones behave: facts are kept until they are acknowledged and repeated after a reconnect, a task
-//! stays in the inventory until its exit is acknowledged, and orders arrive in their order or not at all.
+//! Simulated workers that behave like real ones: task events are kept until acknowledged and resent
+//! after a reconnect, a task stays in the inventory until its exit is acknowledged, and orders
+//! arrive in sequence or not at all.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,33 +17,38 @@ use super::processes::{Process, Stage};
 use crate::simulation::audit::host;
 use crate::support::{LEASE_MS, hello};
 
-/// One worker: what runs on it, and what the leader has not acknowledged.
+/// A worker's processes, and the events that the leader has not acknowledged.
 #[derive(Debug, Default)]
 pub struct Worker {
     incarnation: u64,
     pub session: Option<SessionId>,
     pub is_frozen: bool,
-    /// Told to end: it starts nothing more, and comes back as a new incarnation.
+    /// Whether the worker is shutting down. It starts no more tasks, and comes back as a new
+    /// incarnation.
     pub is_leaving: bool,
-    /// Told to drain: it starts nothing more until it is told otherwise.
+    /// Whether the worker is draining. It starts no more tasks until it is undrained.
     pub is_draining: bool,
-    /// Told to drain, or to stay, while it was frozen: it hears that in this session when it goes on.
+    /// A drain (`true`) or undrain (`false`) order that arrived while the worker was frozen. The
+    /// order takes effect if the worker thaws in the same session.
     late: Option<bool>,
-    /// A client was told that it is to drain, and not since that it is not.
+    /// Whether a client's drain request was acknowledged, with no undrain since.
     pub asked_to_drain: bool,
-    /// A leader has accepted this incarnation. Until then, requests are about the former one.
+    /// Whether a leader has accepted this incarnation. Until then, requests refer to the previous
+    /// one.
     pub is_known: bool,
-    /// It was told to check its host, and the check has not passed.
+    /// The failure message, if the last host check failed.
     unhealthy: Option<String>,
-    /// When a leader last had a word of it.
+    /// When a leader last heard from the worker.
     heard: Option<Millis>,
-    /// For each of its tasks, the generation that the workload had reached when the worker came back after its lease.
+    /// For each task, the generation that its workload had reached when the worker reconnected
+    /// after its lease expired.
     missed: BTreeMap<TaskId, Generation>,
     pub tasks: BTreeMap<TaskId, Process>,
     pub facts: VecDeque<(TaskId, TaskEvent)>,
-    /// Delivered in this session; the acknowledgement may be lost with it.
+    /// The events delivered in this session. Their acknowledgements may be lost with the session.
     sent: Vec<(TaskId, TaskEvent)>,
-    /// So many of them were delivered before the commits became slow. The others cannot have been acknowledged.
+    /// How many of `sent_events` were delivered before commits were delayed. The others cannot have
+    /// been acknowledged.
     acknowledged: usize,
 }
 
@@ -61,10 +67,11 @@ impl Worker {
     }
 
     pub fn end(&mut self, task: &TaskId, cause: ExitCause) {
-        // An error before a process has done anything is one of its setup.
+        // An error before a process has done anything is a setup failure.
         let is_new = self.tasks.get(task).is_some_and(Process::is_in_setup);
         let is_error = matches!(cause, ExitCause::Code { damaged: None, .. });
         let setup = (is_new && is_error).then_some(SetupFailure::Failed);
+
         let ended = self.tasks.remove(task).map(|process| process.assignment);
         let saving = matches!(ended, Some(Assignment::Command(_))) && cause != ExitCause::Completed;
         self.facts.push_back((task.clone(), TaskEvent::Exited { cause, saving, setup }));
@@ -122,6 +129,7 @@ impl World {
         if self.worker(name).is_frozen {
             return;
         }
+
         self.cut(name);
         self.sessions += 1;
         let (session, now, host) = (SessionId(self.sessions), self.shell.now, host(name));
@@ -132,6 +140,7 @@ impl World {
             let missed = self.workers[name].tasks.keys().filter_map(reached).collect();
             self.worker(name).missed = missed;
         }
+
         let worker = self.worker(name);
         (worker.session, worker.heard) = (Some(session), Some(now));
         let hello = WorkerHello {
@@ -149,7 +158,8 @@ impl World {
         self.say_if_leaving(name);
     }
 
-    /// The connection breaks, and the leader does not notice. What was perhaps not acknowledged will be said again.
+    /// Breaks the connection without the leader noticing. Events that may not have been
+    /// acknowledged will be resent.
     pub(super) fn cut(&mut self, name: &'static str) -> Option<SessionId> {
         let worker = self.workers.get_mut(name).expect("a worker");
         let session = worker.session.take()?;
@@ -165,7 +175,8 @@ impl World {
         self.cut(name).into_iter().for_each(|session| self.feed(Input::WorkerDetached { session }));
     }
 
-    /// Says it now, or never. `false`: the worker cannot.
+    /// Sends a message once, without retries. Returns `false` if the worker is frozen or
+    /// disconnected.
     pub(super) fn say(&mut self, name: &'static str, message: WorkerMessage) -> bool {
         let now = self.shell.now;
         let worker = self.worker(name);
@@ -181,7 +192,7 @@ impl World {
         }
     }
 
-    /// Sends at most so many facts.
+    /// Sends up to `limit` of the worker's unsent events.
     pub(super) fn deliver(&mut self, name: &'static str, most: usize) {
         for _ in 0..most {
             let is_prompt = self.commits.are_done();
@@ -189,6 +200,7 @@ impl World {
             if worker.is_frozen || worker.session.is_none() {
                 return;
             }
+
             let Some((task, event)) = worker.facts.pop_front() else { return };
             worker.sent.push((task.clone(), event.clone()));
             if is_prompt {
@@ -198,7 +210,7 @@ impl World {
         }
     }
 
-    /// All workers connect, and send at most so many facts.
+    /// Connects all workers, and sends up to `limit` events from each.
     pub(super) fn exchange(&mut self, most: usize) {
         for name in self.worker_names() {
             if self.worker(name).session.is_none() {
@@ -210,7 +222,7 @@ impl World {
 
     // ---- faults -----------------------------------------------------------------------------
 
-    /// The host vanishes with its processes, until it is thawed.
+    /// Makes the host vanish with its processes, until it is thawed.
     pub(super) fn die(&mut self, name: &'static str) {
         let worker = self.worker(name);
         let (incarnation, unhealthy) = (worker.incarnation + 1, worker.unhealthy.take());
@@ -225,14 +237,14 @@ impl World {
         self.attach(name);
     }
 
-    /// The worker goes on, and hears what it was told meanwhile.
+    /// Unfreezes a worker, which then handles any deferred drain order.
     pub(super) fn thaw(&mut self, name: &'static str) {
         let worker = self.worker(name);
         worker.is_frozen = false;
         worker.late.take().into_iter().for_each(|drains| self.drain(name, drains));
     }
 
-    /// The worker is told to end.
+    /// Starts a worker's graceful shutdown.
     pub(super) fn leave(&mut self, name: &'static str) {
         let worker = self.worker(name);
         if !worker.is_frozen && !std::mem::replace(&mut worker.is_leaving, true) {
@@ -241,13 +253,14 @@ impl World {
         }
     }
 
-    /// The worker is told to drain, or to stay.
+    /// Handles a drain or undrain order.
     fn drain(&mut self, name: &'static str, drains: bool) {
         let worker = self.worker(name);
         if worker.is_frozen || worker.is_leaving {
             worker.late = worker.is_frozen.then_some(drains);
             return;
         }
+
         worker.is_draining = drains;
         self.reach.note("drains", drains);
         match drains {
@@ -256,11 +269,12 @@ impl World {
         }
     }
 
-    /// The processes of a worker end, and its ranks leave with all others of their gangs.
+    /// Stops a worker's processes, along with all other ranks in the same gangs.
     fn stop_processes(&mut self, name: &'static str) {
         let ranks = self.workers[name].tasks.iter().filter(|(_, process)| process.is_rank());
         let gangs: Vec<(Name, Generation)> =
             ranks.map(|(task, _)| (task.workload.clone(), task.generation)).collect();
+
         for (other, worker) in &mut self.workers {
             for (task, process) in &mut worker.tasks {
                 let is_with = gangs.contains(&(task.workload.clone(), task.generation));
@@ -278,7 +292,7 @@ impl World {
         }
     }
 
-    /// The worker checks its host; one in four is unfit until the faults end.
+    /// Runs a host check. One in four checks fails until fault injection ends.
     fn check_host(&mut self, name: &'static str, request: u64) {
         let is_fit = self.is_resting || !self.dice.one_in(4);
         let failure = (!is_fit).then(|| "it failed its last check".to_owned());
@@ -309,7 +323,8 @@ impl World {
                     RankOrder::Regroup(next) => {
                         assert!(next.generation > process.generation, "`{task}` goes back");
                         process.join(*next);
-                        // An order to leave was for the group of before; a worker that ends itself says it again.
+                        // An earlier stop order applied to the previous group. A departing worker
+                        // repeats the order.
                         process.is_stopping = is_going;
                     }
                     RankOrder::Pause { .. } => process.is_pausing = true,
@@ -342,6 +357,7 @@ impl World {
     ) {
         self.check_room(name, &task, &assignment, &resources);
         self.check_order(&task, &assignment);
+
         let job = self.audit.book.workload(&task.workload).expect("a workload").clone();
         let worker = self.worker(name);
         if worker.tasks.contains_key(&task) || worker.exits().any(|it| *it == task) {
@@ -351,6 +367,7 @@ impl World {
             let reason = "the worker is leaving".to_owned();
             return worker.end(&task, ExitCause::NotStarted { reason });
         }
+
         let is_older = |(other, process): &(&TaskId, &Process)| {
             let is_spare = process.stage == Stage::Idle || process.rank.is_none();
             let is_older = process.generation < assignment.generation() && !is_spare;
@@ -368,11 +385,13 @@ impl World {
             let reason = format!("superseded by {}", task.generation);
             worker.end(&other, ExitCause::Killed { reason });
         }
+
         worker.tasks.insert(task.clone(), Process::new(assignment, resources));
         worker.facts.push_back((task, TaskEvent::Started { pid: 1, is_set_up: false }));
     }
 
-    /// A task starts where there is room for it, in the world and not only in the leader's books.
+    /// Asserts that the worker really has capacity for the task, whatever the leader's accounting
+    /// says.
     fn check_room(
         &self,
         name: &str,
@@ -382,41 +401,49 @@ impl World {
     ) {
         let worker = &self.workers[name];
         assert_eq!(worker.unhealthy, None, "`{task}` starts on {name}");
+
         let others = || worker.tasks.iter().filter(|(other, _)| *other != task);
         // A replica with a new model may share the slot of one with the old model.
         let is_former = |(other, _): (&TaskId, _)| other.workload == task.workload;
         let shares = matches!(assignment, Assignment::Serve(_)) && others().any(is_former);
         let slots = host(name).slots as usize + usize::from(shares);
         assert!(others().count() < slots, "no slot: `{task}` on {name}, {:?}", worker.tasks.keys());
+
         let is_taken = |gpu| others().any(|(_, process)| process.resources.gpus.contains(gpu));
         assert!(!resources.gpus.iter().any(is_taken), "no GPU: `{task}` on {name}");
     }
 
-    /// A task starts once, from the newest state, and after those of former generations.
+    /// Asserts that a task starts only once, from the newest state, and after the tasks of previous
+    /// generations have ended.
     fn check_order(&self, task: &TaskId, assignment: &Assignment) {
         let status = &self.audit.book.workload(&task.workload).expect("a workload").status;
         let restore = match assignment {
             Assignment::Train(train) => &train.restore,
             Assignment::Command(command) => &command.restore,
-            // Replicas do not care for one another.
+            // Replicas are independent of one another.
             Assignment::Serve(_) => return,
         };
+
         let is_stored = restore.as_ref().is_none_or(|fact| self.store.has(&task.workload, fact));
         assert!(is_stored, "the state of `{task}` is gone");
         let has_finished = self.audit.facts.finished.get(task).is_some_and(|it| !it.is_empty());
         let is_known = self.workers.values().any(|it| it.exits().any(|exited| exited == task));
         assert!(!has_finished || is_known, "the work of `{task}` is done again");
+
         if !assignment.is_spare() {
             assert_eq!(*restore, status.checkpoint, "`{task}`: not the newest");
             assert_eq!(assignment.generation(), status.generation, "`{task}`");
         }
-        // Where survivors go on, what is not one of them is fenced off by its generation and dies.
+
+        // When survivors continue, every other old process is fenced off by its generation and
+        // dies.
         if status.gang.iter().any(|place| place.started_as.is_some()) {
             return;
         }
+
         for (name, worker) in &self.workers {
             let is_guarded = worker.heard.is_some_and(|it| self.shell.now.since(it) <= LEASE_MS);
-            // A generation that has begun without it goes on.
+            // A generation that began while the worker was away may continue.
             let is_known = |older: &&TaskId| worker.missed.get(*older) != Some(&task.generation);
             for older in worker.tasks.keys().filter(|_| is_guarded).filter(is_known) {
                 assert!(

@@ -1,4 +1,5 @@
-//! Each fault is planted in the facts of a healthy cluster, and must give exactly its findings.
+//! Tests the doctor's findings by injecting one fault at a time into the facts of a healthy
+//! cluster.
 
 use api::NodeId;
 use client::{ClusterStatus, CoordinatorState, CoordinatorView};
@@ -18,7 +19,7 @@ fn host(worker: &str) -> HostFacts {
     }
 }
 
-/// Three coordinators, of which the first leads, and two workers.
+/// Returns a cluster of three coordinators, led by the first, and the workers `a` and `b`.
 fn healthy() -> Facts {
     let contact = |node: u64| Contact {
         address: format!("c{node}:7070"),
@@ -42,6 +43,7 @@ fn healthy() -> Facts {
         });
         serde_json::from_value::<WorkerView>(view).expect("a worker")
     };
+
     let status = ClusterStatus {
         leader: Some(NodeId(1)),
         term: 1,
@@ -61,6 +63,7 @@ fn healthy() -> Facts {
         keys_error: None,
         workers: vec![worker("a"), worker("b")],
     };
+
     Facts {
         scope: Scope::Cluster,
         own: host(""),
@@ -75,7 +78,6 @@ fn team(facts: &mut Facts) -> &mut Team {
     facts.team.as_mut().expect("a team")
 }
 
-/// The worker `b`.
 fn second(facts: &mut Facts) -> &mut HostFacts {
     &mut facts.contacts[0].hosts[2]
 }
@@ -86,16 +88,20 @@ fn lose(facts: &mut Facts, at: usize) {
     facts.status.as_mut().expect("a status").coordinators[at].state = CoordinatorState::Down;
 }
 
-/// `expected`: the state, the check and the hosts of all that have not passed. `told`: a part of the first.
+/// Applies `fault` to a healthy cluster. `expected` lists the status, check and hosts of every
+/// finding that did not pass, and the first of those must contain `expected_text`.
 #[track_caller]
 fn gives(expected: &str, told: &str, fault: impl Fn(&mut Facts)) {
     let mut facts = healthy();
     fault(&mut facts);
+
     let mut all = judge(&facts);
     assert!(all.iter().all(|it| it.advice.is_empty() == (it.state == Passed)), "{all:#?}");
+
     all.retain(|it| it.state != Passed);
     let line = |it: &Finding| format!("{} {} [{}]", it.state, it.check, it.hosts.join(", "));
     assert_eq!(Vec::from_iter(all.iter().map(line)).join("; "), expected, "{all:#?}");
+
     let first = all.first().map(|it| format!("{} {}", it.detail, it.advice)).unwrap_or_default();
     assert!(first.contains(told), "{first}");
 }
@@ -114,6 +120,7 @@ fn a_renewal_is_finished_when_the_former_token_and_signing_key_are_retired() {
     let has = |tokens: &'static [renewal::State], keys: &'static [renewal::State]| {
         move |it: &mut Facts| team(it).renewed = [tokens.to_vec(), keys.to_vec()]
     };
+
     gives("", "", has(&[Current], &[Current]));
     gives("", "", has(&[Retired, Current], &[Retired, Current]));
     gives("warning secrets []", "token retire", has(&[Accepted, Current], &[Retired, Current]));
@@ -127,12 +134,14 @@ fn the_faults_of_a_host_name_it() {
     gives("failed disk [worker b]", "/var/cohort", |it| second(it).disks[0].free_bytes = 0);
     gives("failed store [worker b]", "store.uri", |it| second(it).store_error = Some("403".into()));
     gives("warning secrets [this host]", "chmod", |it| it.own.open_files.push("token".into()));
+
     gives("warning certificates [worker b]", "--renew", |it| {
         second(it).certificate = Some(Certificate::Expiring);
     });
     gives("failed certificates [this host]", "[tls]", |it| {
         it.own.certificate = Some(Certificate::Invalid("expired".into()));
     });
+
     gives("warning python [this host, worker b]", "3.12", |it| {
         it.own.python_problems = vec!["install Python 3.12".into()];
         second(it).python_problems = vec!["install Python 3.12".into()];
@@ -146,20 +155,23 @@ fn clocks_are_compared_with_that_of_the_leader() {
     gives("failed clocks [coordinator 3]", "ahead of", |it| {
         it.contacts[2].ahead_ms = Some(400_000)
     });
+
     // Only this host is wrong.
     gives("failed clocks [this host]", "behind", |it| {
-        it.contacts.iter_mut().for_each(|it| it.ahead_ms = Some(3_600_000));
+        it.contacts.iter_mut().for_each(|node| node.ahead_ms = Some(3_600_000));
     });
 }
 
 #[test]
 fn a_lost_coordinator_is_a_warning_while_there_is_a_majority() {
     gives("warning addresses [c3:7070]", "firewall", |it| lose(it, 2));
+
     gives("failed addresses [c2:7070, c3:7070]; failed addresses []", "firewall", |it| {
         lose(it, 1);
         lose(it, 2);
         it.team = None;
     });
+
     gives("warning certificates [c3:7070]", "ca.pem", |it| {
         lose(it, 2);
         it.contacts[2].is_denied = true;
@@ -185,6 +197,7 @@ fn roles_need_root_and_should_be_strict() {
     gives("warning workers [worker b]", "one project", |it| {
         (second(it).is_root, second(it).isolation.project) = (false, Some("vision".into()));
     });
+
     gives("warning buckets []", "--strict", |it| team(it).are_roles_strict = false);
     gives("warning buckets []", "roles are off", |it| {
         team(it).are_roles_on = false;
@@ -219,10 +232,12 @@ fn what_was_not_examined_does_not_pass_in_silence() {
     gives("failed workers [worker a]", "no work", |it| {
         team(it).workers[0].state = WorkerState::Unhealthy;
     });
+
     gives("skipped workers []", "administrators", |it| {
         team(it).is_administrator = false;
-        it.contacts.iter_mut().for_each(|it| it.hosts.clear());
+        it.contacts.iter_mut().for_each(|node| node.hosts.clear());
     });
+
     gives(
         "warning settings [this host]; failed store [this host]",
         "`cluster up` creates it",
@@ -235,6 +250,7 @@ fn what_was_not_examined_does_not_pass_in_silence() {
         let own = HostFacts { store_error: Some("403".into()), ..host("") };
         *it = Facts { scope: Scope::Host, own, ..Facts::default() };
     });
+
     gives("skipped settings [this host]", "cluster up", |it| *it = Facts::default());
     gives("failed addresses []", "no leader", |it| {
         (it.team, it.team_error) = (None, Some("no leader".into()));

@@ -9,8 +9,7 @@ use api::protocol::session::{CoordinatorMessage, LeaveScope};
 use api::records::{DrainRecord, KIND_DRAIN, KIND_WORKER, WorkerState};
 use api::units::Span;
 
-use super::Leader;
-use super::workers::{WORKERS_MAX, Worker};
+use super::{WORKERS_MAX, Worker, WorkerRegistry};
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
 use crate::records::Records;
@@ -22,7 +21,7 @@ const DRAIN_REASON: &str = "drained by a user";
 
 /// Whether a worker leaves, and what a user asked for.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Leave {
+pub(in crate::leader) struct Leave {
     /// What the worker reported.
     said: Option<Said>,
     /// What a user asked for and the worker has not confirmed. It is recorded.
@@ -70,7 +69,7 @@ impl Asked {
 }
 
 /// The record of what a user asked of a worker.
-pub(super) fn key(worker: &Name) -> RecordKey {
+fn key(worker: &Name) -> RecordKey {
     RecordKey::new(KIND_DRAIN, worker.as_str())
 }
 
@@ -86,7 +85,7 @@ impl Leave {
     }
 
     /// The reason that the worker gave, or "".
-    pub(super) fn cause(&self) -> &str {
+    pub(in crate::leader) fn cause(&self) -> &str {
         self.said.as_ref().map_or("", |said| &said.cause)
     }
 
@@ -137,7 +136,7 @@ impl Worker {
     }
 
     /// Notes that it leaves. Returns whether that is new, and whether it was asked to.
-    pub(super) fn hear_leaving(&mut self, scope: LeaveScope, cause: &str) -> (bool, bool) {
+    fn hear_leaving(&mut self, scope: LeaveScope, cause: &str) -> (bool, bool) {
         let former = self.leave.said.as_ref().map(|said| said.scope);
         let is_new = !self.is_leaving || former != Some(scope);
         self.is_leaving = true;
@@ -158,15 +157,37 @@ impl Worker {
     }
 }
 
-impl Leader {
+impl WorkerRegistry {
     /// "`w1` is leaving: AWS reclaims it at 12:00:31Z".
-    pub(super) fn how_it_leaves(&self, worker: &Name) -> String {
+    pub(in crate::leader) fn how_it_leaves(&self, worker: &Name) -> String {
         let how = self.workers.get(worker).filter(|worker| worker.is_leaving).map(Worker::leaves);
         format!("`{worker}` {}", how.as_deref().unwrap_or("is leaving"))
     }
 
+    /// Stops giving tasks to a worker that says it is leaving. Returns a phrase such as "is draining".
+    pub(in crate::leader) fn mark_leaving(
+        &mut self,
+        draft: &mut Draft,
+        worker: &Name,
+        scope: LeaveScope,
+        cause: &str,
+    ) -> Option<String> {
+        let state = self.workers.get_mut(worker)?;
+        let (is_new, is_done) = state.hear_leaving(scope, cause);
+        let leaves = state.leaves();
+
+        if is_done {
+            draft.delete(key(worker));
+        }
+        if is_new {
+            let tasks = count(state.tasks.len(), "task");
+            draft.because(format!("worker `{worker}` with {tasks} {leaves}"));
+        }
+        Some(leaves)
+    }
+
     /// A worker says that it stays.
-    pub(super) fn staying(&mut self, draft: &mut Draft, worker: &Name) {
+    pub(in crate::leader) fn staying(&mut self, draft: &mut Draft, worker: &Name) {
         let Some(state) = self.workers.get_mut(worker) else { return };
         state.leave.said = None;
         match state.leave.asked {
@@ -213,7 +234,7 @@ impl Leader {
     }
 
     /// Repeats what a user asked of a worker that has just reconnected.
-    pub(super) fn repeat_asked(&self, draft: &mut Draft, worker: &Name, now: Millis) {
+    pub(in crate::leader) fn repeat_asked(&self, draft: &mut Draft, worker: &Name, now: Millis) {
         if let Some(state) = self.workers.get(worker)
             && let (Some(session), Some(asked)) = (state.session, state.leave.asked)
         {
@@ -221,21 +242,15 @@ impl Leader {
         }
     }
 
-    /// Whether a worker has a task, or the place for one.
-    pub(super) fn has_work(&self, name: &Name) -> bool {
-        self.workers.get(name).is_some_and(|worker| !worker.tasks.is_empty())
-            || self.index.active().any(|it| it.gang().iter().any(|place| place.worker == *name))
-    }
-
     /// A user drains a worker: its tasks are to continue elsewhere.
-    pub(super) fn drain(
+    pub(in crate::leader) fn drain(
         &mut self,
         draft: &mut Draft,
         records: &Records,
         name: &Name,
         deadline: Option<Span>,
+        now: Millis,
     ) -> Result<RecordKey, Refusal> {
-        let now = self.now;
         let worker = self.attached_worker(name)?;
         if worker.leave.is_end() {
             let leaves = worker.leaves();
@@ -258,13 +273,13 @@ impl Leader {
     }
 
     /// A user lets a drained worker accept tasks again.
-    pub(super) fn undrain(
+    pub(in crate::leader) fn undrain(
         &mut self,
         draft: &mut Draft,
         records: &Records,
         name: &Name,
+        now: Millis,
     ) -> Result<RecordKey, Refusal> {
-        let now = self.now;
         let worker = self.attached_worker(name)?;
         match worker.leave.state(!worker.tasks.is_empty()) {
             WorkerState::Draining | WorkerState::Drained => {

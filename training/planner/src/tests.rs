@@ -9,7 +9,7 @@ use super::formulas::{Mesh, Workload, parameters};
 use super::memory::{kept_microbatches, memory};
 use super::search::{Plans, settle};
 use super::time::step_time;
-use crate::parallel::{Pipeline, Times, simulate};
+use crate::{Pipeline, Times, simulate};
 
 /// The model `gpt` of benches/train.py: 1,568 tokens per second with AVX-512.
 #[test]

@@ -11,13 +11,12 @@ use std::collections::BTreeSet;
 
 use api::ids::Name;
 use api::protocol::session::{CoordinatorMessage, ExitCause};
-use api::records::{Moment, WorkerState};
+use api::records::WorkerState;
 
-use super::Leader;
-use super::cordon::Cordon;
-use super::workers::{WORKERS_MAX, Worker};
+use super::{Worker, WorkerRegistry};
 use crate::decision::Millis;
 use crate::draft::Draft;
+use crate::leader::cordon::Cordon;
 use crate::text::{clip, count};
 
 /// A host is checked after so many deaths of ranks …
@@ -35,21 +34,19 @@ const BACK_OFF_MS: u64 = 2_000;
 const BACK_OFF_MAX_MS: u64 = 60_000;
 /// Jobs whose history mentions one check.
 const JOBS_TOLD_MAX: usize = 16;
-/// Moments that wait for the next change of a job's record.
-const MOMENTS_MAX: usize = 16;
 /// How the drivers of accelerators name their errors, which appear in the error message of a rank.
 const DEVICE_ERRORS: [&str; 3] = ["CUDA_ERROR_", "CUBLAS_STATUS_", "CUDNN_STATUS_"];
 
 /// Whether a host may get new tasks.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Health {
+pub(in crate::leader) struct Health {
     /// When ranks died on it for reasons that may be its fault, the newest last.
     deaths: Vec<Millis>,
     /// How many checks it has passed lately, and when the last one.
     passed: Option<(u32, Millis)>,
     /// The check that it has to pass.
     check: Option<Check>,
-    pub(super) cordon: Cordon,
+    pub(in crate::leader) cordon: Cordon,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -70,16 +67,16 @@ struct Check {
 
 impl Health {
     /// Whether the host gets new tasks.
-    pub(super) fn is_fit(&self) -> bool {
+    pub(in crate::leader) fn is_fit(&self) -> bool {
         self.check.is_none() && self.cordon.reason().is_none()
     }
 
     /// Whether the host is cordoned, or its last check failed.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(in crate::leader) fn has_failed(&self) -> bool {
         self.has_failed_check() || self.cordon.reason().is_some()
     }
 
-    pub(super) fn has_failed_check(&self) -> bool {
+    pub(in crate::leader) fn has_failed_check(&self) -> bool {
         self.check.as_ref().is_some_and(|check| check.failed.is_some())
     }
 
@@ -165,7 +162,7 @@ fn may_be_the_hosts(cause: &ExitCause) -> bool {
 
 impl Worker {
     /// Whether it gets new tasks.
-    pub(super) fn takes_tasks(&self) -> bool {
+    pub(in crate::leader) fn takes_tasks(&self) -> bool {
         self.session.is_some() && !self.is_leaving && self.health.is_fit()
     }
 
@@ -176,17 +173,34 @@ impl Worker {
     }
 }
 
-impl Leader {
+/// News about a health check, for the jobs that it concerns.
+pub(in crate::leader) struct HealthNotice {
+    pub(in crate::leader) jobs: BTreeSet<Name>,
+    pub(in crate::leader) text: String,
+}
+
+impl WorkerRegistry {
     /// A rank ended on a worker without having been asked to.
-    pub(super) fn rank_died(&mut self, worker: &Name, job: &Name, cause: &ExitCause) {
+    pub(in crate::leader) fn rank_died(
+        &mut self,
+        worker: &Name,
+        job: &Name,
+        cause: &ExitCause,
+        now: Millis,
+    ) {
         if may_be_the_hosts(cause) {
-            self.rank_failed(worker, job, &cause.to_string());
+            self.rank_failed(worker, job, &cause.to_string(), now);
         }
     }
 
     /// A rank ended for a reason that may be its host's fault.
-    pub(super) fn rank_failed(&mut self, worker: &Name, job: &Name, how: &str) {
-        let now = self.now;
+    pub(in crate::leader) fn rank_failed(
+        &mut self,
+        worker: &Name,
+        job: &Name,
+        how: &str,
+        now: Millis,
+    ) {
         let Some(host) = self.workers.get_mut(worker).filter(|host| !host.is_leaving) else {
             return;
         };
@@ -201,87 +215,89 @@ impl Leader {
         }
     }
 
-    /// Remembers a worker that is no longer listed and whose host must be checked when it comes back.
-    pub(super) fn remember_lost(&mut self, name: Name) {
-        if self.lost.len() >= WORKERS_MAX {
-            self.lost.pop_first();
-        }
-        self.lost.insert(name);
-    }
-
-    /// Begins the checks that are due, and gives up those that take too long.
-    pub(super) fn check_hosts(&mut self, draft: &mut Draft) {
-        let now = self.now;
+    /// Demands a health check of each host whose cordon has run out.
+    pub(in crate::leader) fn expire_cordons(&mut self, now: Millis) {
         for Worker { health, .. } in self.workers.values_mut() {
             if health.cordon.probe_if_due(now) {
                 health.suspect("its cordon has run out", std::iter::empty(), now);
             }
         }
+    }
 
+    /// The workers that are cordoned or have to pass a health check.
+    pub(in crate::leader) fn unfit_workers(&self) -> Vec<Name> {
         let unfit = self.workers.iter().filter(|(_, worker)| !worker.health.is_fit());
-        for name in unfit.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            let Some(worker) = self.workers.get_mut(&name) else { continue };
-            let (Some(session), Some(check)) = (worker.session, &mut worker.health.check) else {
-                continue;
-            };
-            match check.asked {
-                Some(asked) if now.since(asked) >= ANSWER_WAIT_MS => {
-                    let failed = format!("no answer within {} s", ANSWER_WAIT_MS / 1_000);
-                    self.check_failed(draft, &name, &failed);
+        unfit.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Requests a worker's health check if it is due, or fails it if the response is overdue.
+    pub(in crate::leader) fn advance_check(
+        &mut self,
+        draft: &mut Draft,
+        name: &Name,
+        now: Millis,
+    ) -> Option<HealthNotice> {
+        let worker = self.workers.get_mut(name)?;
+        let session = worker.session?;
+        let check = worker.health.check.as_mut()?;
+
+        match check.asked {
+            Some(asked) if now.since(asked) >= ANSWER_WAIT_MS => {
+                let failed = format!("no answer within {} s", ANSWER_WAIT_MS / 1_000);
+                self.check_failed(draft, name, &failed, now)
+            }
+            Some(_) => None,
+            None if now < check.next => None,
+            None => {
+                check.asked = Some(now);
+                let reason = check.why.clone();
+                draft.send(session, CoordinatorMessage::Check { request: now.0, reason });
+                if check.failures > 0 {
+                    return None;
                 }
-                Some(_) => {}
-                None if now < check.next => {}
-                None => {
-                    let is_first = check.failures == 0;
-                    check.asked = Some(now);
-                    let (request, reason) = (now.0, check.why.clone());
-                    draft.send(
-                        session,
-                        CoordinatorMessage::Check { request, reason: reason.clone() },
-                    );
-                    if is_first {
-                        let text = format!("the host of `{name}` is being checked: {reason}");
-                        self.tell_jobs(draft, &name, &text);
-                        draft.because(text);
-                    }
-                }
+
+                let text = format!("the host of `{name}` is being checked: {}", check.why);
+                draft.because(&text);
+                Some(HealthNotice { jobs: check.jobs.clone(), text })
             }
         }
     }
 
-    /// The result of a check. True when that may let workloads go on.
-    pub(super) fn checked(
+    /// Whether `request` identifies the health check that the worker still has to answer.
+    pub(in crate::leader) fn awaits_check(&self, name: &Name, request: u64) -> bool {
+        let check = self.workers.get(name).and_then(|worker| worker.health.check.as_ref());
+        check.is_some_and(|check| check.asked == Some(Millis(request)))
+    }
+
+    /// Applies the result of a health check. The host has passed if there are no failures.
+    pub(in crate::leader) fn finish_check(
         &mut self,
         draft: &mut Draft,
         name: &Name,
-        request: u64,
-        failed: &[String],
-    ) -> bool {
-        let Some(worker) = self.workers.get_mut(name) else { return false };
-        let is_awaited =
-            worker.health.check.as_ref().is_some_and(|check| check.asked == Some(Millis(request)));
-        if !is_awaited {
-            draft.because(format!("ignored an old check of the host of `{name}`"));
-            return false;
+        failures: &[String],
+        now: Millis,
+    ) -> Option<HealthNotice> {
+        if !failures.is_empty() {
+            return self.check_failed(draft, name, &failures.join("; "), now);
         }
-        if !failed.is_empty() {
-            self.check_failed(draft, name, &failed.join("; "));
-            return true;
-        }
+
+        let health = &mut self.workers.get_mut(name)?.health;
+        let jobs = health.check.take()?.jobs;
+        health.pass(now);
+
         let text = format!("the host of `{name}` passed its check");
-        self.tell_jobs(draft, name, &text);
-        if let Some(worker) = self.workers.get_mut(name) {
-            worker.health.pass(self.now);
-        }
-        draft.because(text);
-        true
+        draft.because(&text);
+        Some(HealthNotice { jobs, text })
     }
 
-    fn check_failed(&mut self, draft: &mut Draft, name: &Name, failed: &str) {
-        let now = self.now;
-        let Some(check) = self.workers.get_mut(name).and_then(|w| w.health.check.as_mut()) else {
-            return;
-        };
+    fn check_failed(
+        &mut self,
+        draft: &mut Draft,
+        name: &Name,
+        failed: &str,
+        now: Millis,
+    ) -> Option<HealthNotice> {
+        let check = self.workers.get_mut(name)?.health.check.as_mut()?;
         let former = check.failed.take();
         check.fail(failed, now);
         let wait = check.next.since(now) / 1_000;
@@ -289,35 +305,12 @@ impl Leader {
         let is_new = check.failed != former;
         let text = format!("the host of `{name}` failed its check: {}", clip(failed));
         draft.because(format!("{text}; next check in {wait} s"));
-        if is_new {
-            self.tell_jobs(draft, name, &text);
-        }
-    }
-
-    /// Tells the followers of the jobs that a check concerns. The jobs' history gets the text with the next change
-    /// of their record.
-    fn tell_jobs(&mut self, draft: &mut Draft, name: &Name, text: &str) {
-        let check = self.workers.get(name).and_then(|worker| worker.health.check.as_ref());
-        let Some(jobs) = check.map(|check| check.jobs.clone()) else { return };
-        for job in jobs {
-            let Some(workload) = self.index.get(&job) else { continue };
-            let (generation, phase) = (workload.generation(), workload.phase());
-            draft.note(&job, generation, None, text);
-            let moments = self.moments.entry(job).or_default();
-            if moments.len() < MOMENTS_MAX {
-                moments.push(Moment {
-                    time_ms: self.now.0,
-                    generation,
-                    phase,
-                    text: text.to_owned(),
-                });
-            }
-        }
+        is_new.then(|| HealthNotice { jobs: check.jobs.clone(), text })
     }
 
     /// Why the slots of an attached worker are not used: its host is being checked, or is unhealthy. An unhealthy
     /// one comes with a phrase such as "failed its health check: …".
-    pub(super) fn kept_back(&self) -> Option<(&Name, Option<String>)> {
+    pub(in crate::leader) fn kept_back(&self) -> Option<(&Name, Option<String>)> {
         let is_here = |worker: &Worker| worker.session.is_some() && !worker.is_leaving;
         let unfit =
             self.workers.iter().filter(|(_, worker)| is_here(worker) && !worker.health.is_fit());

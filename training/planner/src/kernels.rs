@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::device::Device;
 use super::formulas::{F32, Mesh, Workload, key_value_width, layers_per_stage, only, query_width};
-use crate::parallel::BUCKET_BYTES;
+use crate::BUCKET_BYTES;
 
 /// Share of the memory's bandwidth that a kernel reaches.
 const STREAMED: f64 = 0.8;

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use api::ids::Name;
 use api::records::{KIND_WORKER, WorkerState, WorkerView};
 
-use super::Leader;
-use super::workers::WORKERS_MAX;
+use super::{WORKERS_MAX, WorkerRegistry};
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
 use crate::records::Records;
@@ -49,14 +48,15 @@ fn recorded(view: WorkerView, state: WorkerState, seen: Option<Millis>, why: &st
     }
 }
 
-impl Leader {
-    /// Brings the roster up to date. The caller commits the transaction.
-    pub fn call_roll(&mut self, now: Millis) -> Option<Transaction> {
-        if !self.options.reconciles {
-            return None;
-        }
+impl WorkerRegistry {
+    /// Updates the roster, and returns the transaction that records the changes.
+    pub(in crate::leader) fn update_roster(
+        &mut self,
+        leader_since: Millis,
+        now: Millis,
+    ) -> Option<Transaction> {
         let mut draft = Draft::default();
-        for view in self.changes_of_roster(now) {
+        for view in self.changes_of_roster(leader_since, now) {
             draft.put(key(&view.name), &view);
             self.roster.insert(view.name.clone(), view);
         }
@@ -69,7 +69,7 @@ impl Leader {
         draft.finish().transaction
     }
 
-    fn changes_of_roster(&self, now: Millis) -> Vec<WorkerView> {
+    fn changes_of_roster(&self, leader_since: Millis, now: Millis) -> Vec<WorkerView> {
         let is_here = |view: &WorkerView| view.state == WorkerState::Attached;
         let mut changes = Vec::new();
         for (name, worker) in &self.workers {
@@ -95,7 +95,7 @@ impl Leader {
                 .values()
                 .filter(|it| is_here(it) && !self.workers.contains_key(&it.name));
             changes.extend(
-                missing.map(|it| recorded(it.clone(), WorkerState::Lost, Some(self.since), why)),
+                missing.map(|it| recorded(it.clone(), WorkerState::Lost, Some(leader_since), why)),
             );
         }
         changes.truncate(CHANGES_MAX);
@@ -116,13 +116,13 @@ impl Leader {
         gone.into_iter().take(old.max(excess).min(CHANGES_MAX)).map(|it| it.3.clone()).collect()
     }
 
-    /// [`Leader::workers`] with those that are lost or have left, and those for which a new leader waits.
-    pub fn all_workers(&self, now: Millis) -> Vec<WorkerView> {
+    /// Completes the views of the known workers with the absent workers of the roster.
+    pub(in crate::leader) fn merge_with_roster(&self, views: Vec<WorkerView>) -> Vec<WorkerView> {
         let mut all = self.roster.clone();
         for view in all.values_mut().filter(|it| it.state == WorkerState::Attached) {
             view.state = WorkerState::Away;
         }
-        for view in self.workers(now) {
+        for view in views {
             if let Some(worker) = self.workers.get(&view.name).filter(|it| !it.is_lost) {
                 all.insert(
                     view.name.clone(),
@@ -134,15 +134,15 @@ impl Leader {
     }
 
     /// Whether a worker of the former leader may still connect.
-    pub(super) fn awaits_workers(&self) -> bool {
+    pub(in crate::leader) fn awaits_workers(&self, now: Millis) -> bool {
         let is_awaited = |view: &WorkerView| {
             view.state == WorkerState::Attached && !self.workers.contains_key(&view.name)
         };
-        !self.is_past_grace(self.now) && self.roster.values().any(is_awaited)
+        !self.is_past_grace(now) && self.roster.values().any(is_awaited)
     }
 
     /// A user takes a worker that is gone off the roster.
-    pub(super) fn forget_worker(
+    pub(in crate::leader) fn forget_worker(
         &mut self,
         draft: &mut Draft,
         name: &Name,

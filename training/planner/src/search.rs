@@ -13,8 +13,8 @@ use super::device::{Cluster, Device, DeviceError};
 use super::formulas::{Mesh, Workload};
 use super::kernels::{Kernels, Rank};
 use super::memory::{Memory, memory};
+use super::optimizer::Rule;
 use super::time::{StepTime, step_time};
-use crate::train::optimizer::Optimizer;
 
 /// Share of a device's memory that a plan may use. The rest is for the program, its libraries and gaps
 /// between allocations.
@@ -132,13 +132,13 @@ impl Workload {
     /// What a step of a resolved job computes. This does not read the data.
     pub fn of(spec: &JobSpec) -> Result<Self, PlanError> {
         let sizes = algorithms::algorithm(&spec.algorithm)?.transformer_sizes(spec)?;
-        let state = Optimizer::from_hyperparameters(&spec.hyperparameters, 1).initial_state(1);
+        let update_rule = Rule::from_hyperparameters(&spec.hyperparameters);
         Ok(Self {
             sizes: sizes.ok_or_else(|| PlanError::Algorithm(spec.algorithm.clone()))?,
             microbatch: spec.batch.microbatch_size() as usize,
             per_lane: spec.batch.microbatches_per_lane() as usize,
             lanes: spec.batch.lanes.get() as usize,
-            moments: state.m.len() + state.v.len(),
+            moments: update_rule.moment_count(),
             copies: spec.parallel.copies,
             precision: spec.resources.precision,
             determinism: spec.parallel.determinism,
@@ -256,8 +256,8 @@ fn assess(work: &Workload, cluster: &Cluster, mesh: Mesh) -> Plan {
 
 fn disagreement(work: &Workload, mesh: &Mesh) -> Option<String> {
     let Mesh { data, tensor, pipeline, .. } = *mesh;
-    if let Err(message) = work.sizes.check_division(tensor) {
-        return Some(message);
+    if let Err(error) = work.sizes.check_division(tensor) {
+        return Some(error.to_string());
     }
     let layers = work.sizes.layers;
     if pipeline > layers {

@@ -13,7 +13,7 @@ use super::formulas::{
     query_width,
 };
 use super::kernels::Rank;
-use crate::parallel::{BUCKET_BYTES, Pipeline};
+use crate::{BUCKET_BYTES, Pipeline};
 
 /// Memory of a rank besides its model, on a processor: code, tokenizer and connections.
 const PROGRAM: f64 = 110.0 * 1024.0 * 1024.0;

@@ -1,0 +1,79 @@
+//! The errors of the rules that watch a run.
+
+use super::{Check, MARKS_MAX, NAME_BYTES_MAX, RULES_MAX, TIME_MAX, TIME_MIN};
+use crate::document::{DocumentError, unknown};
+use crate::units::Span;
+
+/// A rule that watches a run is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum RuleError {
+    /// The settings cannot be parsed.
+    #[error(transparent)]
+    Document(#[from] DocumentError),
+    /// A rule given on the command line is invalid.
+    #[error("`{name}`: {problem}")]
+    InOption {
+        /// The rule's name.
+        name: String,
+        /// The error in the rule.
+        problem: Box<RuleError>,
+    },
+    /// A rule in the `rules` table is invalid.
+    #[error("rules.{}: {problem}", name.escape_debug())]
+    InTable {
+        /// The rule's name.
+        name: String,
+        /// The error in the rule.
+        problem: Box<RuleError>,
+    },
+    /// A rule or metric name is empty, too long or unprintable.
+    #[error("expected names of 1 to {NAME_BYTES_MAX} bytes without control characters")]
+    InvalidName,
+    /// The rule is not built in and names no check.
+    #[error(
+        "{}; a rule with a name of your own needs `check`",
+        unknown("rule", name, &Check::ALL.map(|(_, check_name, _)| check_name))
+    )]
+    UnknownRule {
+        /// The rule's name.
+        name: String,
+    },
+    /// A setting is negative or not finite.
+    #[error("{key} = {value}: expected a number of at least 0")]
+    InvalidNumber {
+        /// The setting's name.
+        key: &'static str,
+        /// The rejected value.
+        value: f64,
+    },
+    /// The window or the patience is zero.
+    #[error("window and patience must be at least 1")]
+    ZeroWindowOrPatience,
+    /// The time is outside the allowed range.
+    #[error("time = {time}: expected {TIME_MIN} to {TIME_MAX}")]
+    TimeOutOfRange {
+        /// The rejected time.
+        time: Span,
+    },
+    /// A setting does not apply to the check.
+    #[error("{check} has no `{key}` (it has: {})", allowed_keys.join(", "))]
+    UnsupportedSetting {
+        /// The rule's check.
+        check: Check,
+        /// The rejected setting.
+        key: String,
+        /// The settings that the check accepts.
+        allowed_keys: Vec<&'static str>,
+    },
+    /// There are more rules than allowed.
+    #[error("{count} rules, expected at most {RULES_MAX}")]
+    TooManyRules {
+        /// The number of rules.
+        count: usize,
+    },
+    /// The marks are too many or not ascending.
+    #[error("expected at most {MARKS_MAX} ascending marks")]
+    InvalidMarks,
+}
+
+crate::error_into_message!(RuleError);

@@ -1,0 +1,37 @@
+//! The errors of cleanup rules.
+
+use crate::units::Span;
+
+/// A project's cleanup rules are invalid.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum CleanupRuleError {
+    /// A rule's time is less than a second.
+    #[error("found a rule with the time {time}: expected one such as 90d, or `none`")]
+    TimeTooShort {
+        /// The rejected time.
+        time: Span,
+    },
+    /// Only one of the time and the storage class of a move is set.
+    #[error("--move-after and --storage-class need each other")]
+    IncompleteMove,
+    /// The storage class's name is malformed.
+    #[error("found the storage class {class:?}, expected one such as STANDARD_IA")]
+    InvalidStorageClass {
+        /// The name, shortened.
+        class: String,
+    },
+    /// Objects in the storage class must be restored before they can be read.
+    #[error("objects in {class} cannot be read at once: choose STANDARD_IA or GLACIER_IR")]
+    OfflineStorageClass {
+        /// The storage class.
+        class: String,
+    },
+    /// The store is in a bucket outside S3.
+    #[error("only a store in S3 can be moved: use a lifecycle rule of the bucket")]
+    StoreNotS3,
+    /// The store is a local folder.
+    #[error("the store is a folder, which has no storage classes: only S3 has")]
+    StoreIsFolder,
+}
+
+crate::error_into_message!(CleanupRuleError);

@@ -1,0 +1,33 @@
+//! Recognizes errors by their text, where earlier releases send or store no code.
+//!
+//! The wording in this file is therefore a part of the protocol, and must not change. A new error gets a code or a field.
+
+use std::path::Path;
+
+use super::row_error::RowError;
+
+/// Begins the error of an attempt that found the store unavailable or full. Such attempts are repeated without a limit.
+pub(super) const STORE_WAIT_PREFIX: &str = "waiting for the store: ";
+/// The start of [`missing_folder_reason`].
+const MISSING_FOLDER_PREFIX: &str = "the working folder ";
+
+/// Whether a task error without a code reports an unavailable or full store.
+pub(super) fn is_store_wait(message: &str) -> bool {
+    message.starts_with(STORE_WAIT_PREFIX)
+}
+
+/// The reason with which a worker declines a command whose working folder it lacks.
+pub fn missing_folder_reason(folder: &Path) -> String {
+    format!("{MISSING_FOLDER_PREFIX}`{}` does not exist on this host", folder.display())
+}
+
+/// Whether `reason` is a [`missing_folder_reason`]. The stored format of a failed setup has no code for this case.
+pub fn is_missing_folder_reason(reason: &str) -> bool {
+    reason.starts_with(MISSING_FOLDER_PREFIX)
+}
+
+/// Reads `row N: PROBLEM` from a status without details.
+pub(super) fn parse_row_error(message: &str) -> Option<RowError> {
+    let (row, problem) = message.strip_prefix("row ")?.split_once(": ")?;
+    Some(RowError { row: row.parse().ok()?, problem: problem.to_owned() })
+}

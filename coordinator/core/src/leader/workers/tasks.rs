@@ -1,0 +1,260 @@
+//! Tracks the tasks on each worker: what they have reported, and which orders they were sent.
+//!
+//! The method that sends an order also marks it as sent. Reports about unlisted tasks are ignored.
+
+use std::net::SocketAddr;
+
+use api::ids::{Name, Step, TaskId};
+use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder, Regroup};
+use api::records::Placement;
+use api::resources::GrantedResources;
+
+use super::{Stage, Task, WorkerRegistry};
+use crate::decision::{Millis, SessionId};
+use crate::draft::Draft;
+use crate::leader::index::{Job, Workload};
+
+/// Reports from tasks.
+impl WorkerRegistry {
+    pub(in crate::leader) fn task_started(&mut self, worker: &Name, task: &TaskId) {
+        self.reached(worker, task, Stage::Started);
+    }
+
+    pub(in crate::leader) fn spare_ready(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+        fingerprint: String,
+    ) {
+        if let Some(state) = self.reached(worker, task, Stage::Started) {
+            state.fingerprint = Some(fingerprint);
+        }
+    }
+
+    pub(in crate::leader) fn task_listening(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+        address: SocketAddr,
+        fingerprint: String,
+    ) {
+        if let Some(state) = self.reached(worker, task, Stage::Listening) {
+            state.address = Some(address);
+            state.fingerprint = Some(fingerprint);
+        }
+    }
+
+    pub(in crate::leader) fn task_running(&mut self, worker: &Name, task: &TaskId, step: Step) {
+        if let Some(state) = self.reached(worker, task, Stage::Running) {
+            state.holds_state = true;
+            state.step = Some(step);
+        }
+    }
+
+    /// Notes that the task has training state in memory, from which its job can continue.
+    pub(in crate::leader) fn task_holds_state(&mut self, worker: &Name, task: &TaskId) {
+        if let Some(state) = self.task_mut(worker, task) {
+            state.holds_state = true;
+        }
+    }
+
+    pub(in crate::leader) fn task_paused(&mut self, worker: &Name, task: &TaskId) {
+        if let Some(state) = self.task_mut(worker, task) {
+            state.is_paused = true;
+        }
+    }
+
+    /// Frees the task's slot and returns its last state. With `is_saving`, the worker still uploads its files.
+    pub(in crate::leader) fn task_exited(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+        is_saving: bool,
+        now: Millis,
+    ) -> Option<Task> {
+        let worker = self.workers.get_mut(worker)?;
+        if is_saving {
+            worker.saving.insert(task.clone(), now);
+        }
+        worker.tasks.remove(task)
+    }
+
+    /// Notes that the worker has finished the uploads of an exited task.
+    pub(in crate::leader) fn task_saved(&mut self, worker: &Name, task: &TaskId) {
+        if let Some(worker) = self.workers.get_mut(worker) {
+            worker.saving.remove(task);
+        }
+    }
+
+    /// Notes how far a task has come.
+    fn reached(&mut self, worker: &Name, task: &TaskId, stage: Stage) -> Option<&mut Task> {
+        let state = self.task_mut(worker, task)?;
+        state.stage = state.stage.max(stage);
+        Some(state)
+    }
+
+    pub(super) fn task_mut(&mut self, worker: &Name, task: &TaskId) -> Option<&mut Task> {
+        self.workers.get_mut(worker)?.tasks.get_mut(task)
+    }
+}
+
+/// Orders to tasks. Nothing is sent to a worker without a session.
+impl WorkerRegistry {
+    /// Orders a worker to start a task, which occupies a slot from now on.
+    pub(in crate::leader) fn start_task(
+        &mut self,
+        draft: &mut Draft,
+        worker: &Name,
+        task: TaskId,
+        resources: GrantedResources,
+        assignment: Assignment,
+        may_decline: bool,
+    ) {
+        let Some(worker) = self.workers.get_mut(worker) else { return };
+        let Some(session) = worker.session else { return };
+
+        let state = Task::new(Stage::Ordered, assignment.generation(), resources.clone());
+        worker.tasks.insert(task.clone(), state);
+
+        let order = CoordinatorMessage::Start {
+            task,
+            assignment: Box::new(assignment),
+            resources,
+            tenant: None,
+            secrets: None,
+            may_decline,
+        };
+        draft.send(session, order);
+    }
+
+    /// Sends the addresses of all ranks to those that lack them.
+    pub(in crate::leader) fn send_peers(
+        &mut self,
+        draft: &mut Draft,
+        job: Job<'_>,
+        places: &[Placement],
+        addresses: &[SocketAddr],
+    ) {
+        for place in places {
+            let task = job.task(place);
+            if let Some(worker) = self.workers.get_mut(&place.worker)
+                && let Some(session) = worker.session
+                && let Some(state) = worker.tasks.get_mut(&task)
+                && !state.has_peers
+            {
+                state.has_peers = true;
+                let (generation, addresses) = (job.generation(), addresses.to_vec());
+                draft.deliver(session, &task, RankOrder::Peers { generation, addresses });
+            }
+        }
+    }
+
+    /// Orders a live task to join another generation.
+    pub(in crate::leader) fn regroup_task(
+        &mut self,
+        draft: &mut Draft,
+        worker: &Name,
+        task: &TaskId,
+        order: Regroup,
+    ) {
+        let Some((session, state)) = self.connected_task(worker, task) else { return };
+
+        state.joins(order.generation);
+        draft.deliver(session, task, RankOrder::Regroup(Box::new(order)));
+    }
+
+    /// Asks the running ranks to pause, once per session. True when all have paused.
+    pub(in crate::leader) fn pause_ranks(
+        &mut self,
+        draft: &mut Draft,
+        job: Job<'_>,
+        reason: &str,
+    ) -> bool {
+        let mut all = true;
+        for place in job.gang() {
+            let task = job.task(place);
+            let Some(worker) = self.workers.get_mut(&place.worker) else { return false };
+            let Some(state) = worker.tasks.get_mut(&task) else { return false };
+            all &= state.is_paused;
+            if let Some(session) = worker.session.filter(|_| !state.is_paused && !state.pause_sent)
+            {
+                state.pause_sent = true;
+                draft.deliver(session, &task, RankOrder::Pause { reason: reason.to_owned() });
+            }
+        }
+        all
+    }
+
+    /// Asks one task to stop. Returns whether the order was sent.
+    pub(in crate::leader) fn stop_task(
+        &mut self,
+        draft: &mut Draft,
+        worker: &Name,
+        task: &TaskId,
+        reason: &str,
+    ) -> bool {
+        let Some((session, state)) = self.connected_task(worker, task) else { return false };
+
+        state.stop_sent = true;
+        draft.deliver(session, task, RankOrder::stop(reason));
+        true
+    }
+
+    /// Sends a stop order to each task of the workload's current generation, once per session.
+    pub(in crate::leader) fn stop_workload(
+        &mut self,
+        draft: &mut Draft,
+        workload: &Workload,
+        order: &RankOrder,
+    ) {
+        let generation = workload.generation();
+        for (name, worker) in &mut self.workers {
+            let Some(session) = worker.session else { continue };
+            for (task, state) in worker.tasks.iter_mut().filter(|(_, state)| !state.stop_sent) {
+                let is_member = task.workload == workload.id
+                    && (state.generation == generation || workload.place_of(name, task).is_some());
+                if is_member {
+                    state.stop_sent = true;
+                    draft.deliver(session, task, order.clone());
+                }
+            }
+        }
+    }
+
+    /// Kills each task for which `kill_reason(worker, task)` returns a reason, once per session.
+    pub(in crate::leader) fn kill_tasks(
+        &mut self,
+        draft: &mut Draft,
+        kill_reason: impl Fn(&Name, &TaskId) -> Option<String>,
+    ) {
+        for (name, worker) in &mut self.workers {
+            let Some(session) = worker.session else { continue };
+            for (task, state) in &mut worker.tasks {
+                if !state.kill_sent
+                    && let Some(reason) = kill_reason(name, task)
+                {
+                    state.kill_sent = true;
+                    draft.send(session, CoordinatorMessage::Kill { task: task.clone(), reason });
+                }
+            }
+        }
+    }
+
+    /// Kills a task that is not on its worker's list, in case it exists after all. Those on the list are
+    /// killed when they are not needed.
+    pub(in crate::leader) fn kill_unknown(&self, draft: &mut Draft, worker: &Name, task: &TaskId) {
+        let Some(host) = self.workers.get(worker) else { return };
+        if let Some(session) = host.session
+            && !host.tasks.contains_key(task)
+            && !host.saving.contains_key(task)
+        {
+            let (task, reason) = (task.clone(), "it is not needed".to_owned());
+            draft.send(session, CoordinatorMessage::Kill { task, reason });
+        }
+    }
+
+    fn connected_task(&mut self, worker: &Name, task: &TaskId) -> Option<(SessionId, &mut Task)> {
+        let worker = self.workers.get_mut(worker)?;
+        Some((worker.session?, worker.tasks.get_mut(task)?))
+    }
+}
